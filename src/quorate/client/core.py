@@ -79,7 +79,7 @@ class Core:
 
     async def close(self) -> None:
         """Done to the end, although whoever closes the client in the block of a lock is cancelled: the lock is lost."""
-        closing = asyncio.ensure_future(self._close())
+        closing = asyncio.create_task(self._close())
         try:
             await asyncio.shield(closing)
         except asyncio.CancelledError:
