@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -600,8 +601,11 @@ def test_who_connects_twice_at_once_gets_one_connection(build: BuildLoop) -> Non
     run(build, work())
 
 
-def test_a_simulated_run_is_the_same_every_time() -> None:
-    first, again, other = simulated_run(1), simulated_run(1), simulated_run(2)
+def test_a_simulated_run_is_the_same_every_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    first, other = simulated_run(1), simulated_run(2)
+    with monkeypatch.context() as slow_machine:
+        slow_machine.setattr("time.perf_counter", itertools.count(0.0).__next__)
+        again = simulated_run(1)
     assert first == again
     assert first != other
     assert any("DEADLINE_EXCEEDED" in line for line in first[0])

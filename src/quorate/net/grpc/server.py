@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, cast
@@ -21,7 +20,7 @@ from quorate.net.http1.server import HttpServer
 from quorate.net.http2.limits import Limits
 from quorate.net.newcomers import HTTP2, Newcomers
 from quorate.net.tls import Entrance
-from quorate.net.turns import Turns
+from quorate.net.turns import Turns, own_turns
 from quorate.net.unsent import Unsent
 
 LOOK_AFTER_S: Final = 10.0
@@ -101,7 +100,7 @@ class GrpcServer:
         )
         self.counters = Counters()
         self.deadlines: Deadlines[ServerCall]
-        self.turns = turns or Turns(time.perf_counter, lambda then: self._loop.call_soon(then))
+        self.turns = turns or own_turns()
         self._loop: asyncio.AbstractEventLoop
         self._server: asyncio.Server | None = None
         self._entrance: Entrance | None = None

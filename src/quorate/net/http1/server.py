@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -17,7 +16,7 @@ from quorate.net.http1.connection import HttpConnection
 from quorate.net.http1.messages import Answer, Answering, BadRequest, Reply, Request, bad_request, json_answer
 from quorate.net.newcomers import Newcomers
 from quorate.net.tls import Entrance
-from quorate.net.turns import Turns
+from quorate.net.turns import Turns, own_turns
 from quorate.net.unsent import Unsent
 
 _log = logging.getLogger(__name__)
@@ -73,7 +72,7 @@ class HttpServer:
 
         Without `start_serving` the address is taken, and connections are refused until `start_serving()`.
         """
-        turns = self.turns or Turns(time.perf_counter, asyncio.get_running_loop().call_soon)
+        turns = self.turns or own_turns()
         self._newcomers = Newcomers(self.adopt, self._is_crowded, self.options.request_s, turns)
         arrive = self._newcomers.arrive
         if credentials is not None:

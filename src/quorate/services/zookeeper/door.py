@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from operator import attrgetter
@@ -33,7 +32,7 @@ from typing import Final
 from quorate.consensus.replica import Leadership, NodeId
 from quorate.net.accepting import listen
 from quorate.net.tls import Entrance
-from quorate.net.turns import Turns
+from quorate.net.turns import own_turns
 from quorate.net.unsent import Unsent
 from quorate.services.interface import DoorConfig, Group, Refused
 from quorate.services.keepalive import touches
@@ -87,7 +86,7 @@ class ZooKeeperDoor:
         store.tell = self._tell
         self.group = group
         self.config = config
-        self.turns = config.turns or Turns(time.perf_counter, asyncio.get_running_loop().call_soon)
+        self.turns = config.turns or own_turns()
         self.watches: Watches[Connection] = Watches()
         self.touches = touches.Touches()
         self.counters = Counters()
