@@ -152,9 +152,9 @@ def test_an_answer_to_which_nobody_waits_is_noted_as_unknown() -> None:
         answers = iter([asyncio.sleep(0, text_answer("1")), asyncio.sleep(60, text_answer("2"))])
         answer = audited(lambda request: next(answers), notes, lambda request: request.principal)
         put = Request("POST", "/jar/a/put", host="127.0.0.1", port=1)
-        for _ in range(2):
+        for limit_s in (None, 0.01):
             with suppress(TimeoutError):
-                async with asyncio.timeout(0.01):
+                async with asyncio.timeout(limit_s):
                     await cast(Awaitable[Any], answer(put))
 
     asyncio.run(ask())

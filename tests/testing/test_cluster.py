@@ -69,9 +69,10 @@ def test_nothing_is_left_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
                 self.cluster.wait_ready()
 
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    before = threading.enumerate(), len(os.listdir("/dev/fd"))
+    threads, files = set(threading.enumerate()), len(os.listdir("/dev/fd"))
     result = unittest.TestResult()
     Case().run(result)
     assert result.wasSuccessful() and result.testsRun == 1, result.failures + result.errors
-    assert (threading.enumerate(), len(os.listdir("/dev/fd"))) == before
+    # Threads and files that earlier tests left may end meanwhile.
+    assert set(threading.enumerate()) <= threads and len(os.listdir("/dev/fd")) <= files
     assert not [*tmp_path.iterdir()]

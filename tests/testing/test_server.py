@@ -147,14 +147,15 @@ def test_a_server_that_fails_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_it_leaves_the_process_as_it_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def state() -> object:
         handlers = {number: signal.getsignal(number) for number in signal.valid_signals()}
-        files = len(os.listdir("/dev/fd"))
-        return handlers, gc.get_threshold(), gc.get_freeze_count(), logging.root.handlers, threading.enumerate(), files
+        return handlers, gc.get_threshold(), gc.get_freeze_count(), logging.root.handlers
 
     monkeypatch.chdir(tmp_path)
     with quorate.Server():
         """What is imported late is there now."""
-    before = state()
+    before, threads, files = state(), set(threading.enumerate()), len(os.listdir("/dev/fd"))
     with quorate.Server() as server, quorate.Server("data"), zookeeper_client(server.zookeeper) as client:
         client.create("/a")
     assert state() == before
+    # Threads and files that earlier tests left may end meanwhile.
+    assert set(threading.enumerate()) <= threads and len(os.listdir("/dev/fd")) <= files
     assert os.listdir() == ["data"]
