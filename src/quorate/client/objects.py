@@ -34,6 +34,7 @@ from quorate.errors import (
     Refused,
 )
 from quorate.net.http1.client import NOT_SENT, HttpClient, Response
+from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
 from quorate.objects.asking import call_request, checked_key, path_of, run_request
 from quorate.objects.kinds import hints_of_call, kind_of, read_other
 from quorate.objects.object import Object
@@ -294,8 +295,7 @@ class AsyncObjects:
                     continue
                 if problem.code not in ("unavailable", "unknown"):
                     raise last
-                # "unknown", or a proxy that had no answer.  Whoever says 503 has not done it.
-                may_be_done |= answer.status >= 500 and answer.status != HTTPStatus.SERVICE_UNAVAILABLE
+                may_be_done |= problem.code == "unknown"
             if first is None or tries > 1:
                 self._at += 1
             if tries >= len(self._nodes):
@@ -428,7 +428,11 @@ def _problem_of(answer: Response) -> _Problem:
     except msgspec.DecodeError:
         if answer.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
             return _Problem("too_large", answer.body.decode(errors="replace").strip())
-        return _Problem("unavailable", f"HTTP status {answer.status}, and no answer of Quorate's")
+        # A proxy also says 503 when it loses a node that has the request already.
+        may_be_done = answer.status >= 500 and answer.body != TOO_MANY_CONNECTIONS.body
+        return _Problem(
+            "unknown" if may_be_done else "unavailable", f"HTTP status {answer.status}, and no answer of Quorate's"
+        )
 
 
 def _error_of(problem: _Problem) -> QuorateError:

@@ -234,7 +234,10 @@ def test_a_node_that_says_nothing_is_named() -> None:
                 hotel.get(cast(Any, "Room"), "a")
 
 
-@pytest.mark.parametrize("third", [ConnectionResetError(), Response(502, {}, b"<html>Bad Gateway</html>")])
+@pytest.mark.parametrize(
+    "third",
+    [ConnectionResetError(), Response(502, {}, b"<html>Bad Gateway</html>"), Response(503, {}, b"upstream reset")],
+)
 def test_what_a_node_has_certainly_not_done_is_no_attempt(monkeypatch: pytest.MonkeyPatch, third: Any) -> None:
     """Of what was attempted before, a node that cannot do it says "unknown"."""
     attempts = []

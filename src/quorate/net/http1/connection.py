@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 import h11
 
-from quorate.net.http1.messages import Answer, Coming, Reply, Request, Stream, text_answer
+from quorate.net.http1.messages import TOO_MANY_CONNECTIONS, Answer, Coming, Reply, Request, Stream, text_answer
 from quorate.net.http1.plain import PlainReader, write_plain
 from quorate.net.principal import ANYBODY, Principal, principal_of
 
@@ -82,7 +82,7 @@ class HttpConnection(asyncio.Protocol):
         if isinstance(peer, tuple):
             self._host, self._port = str(peer[0]), int(peer[1])
         if not self._server.take(self):
-            self._send(text_answer("too many connections; try again\n", HTTPStatus.SERVICE_UNAVAILABLE))
+            self._send(TOO_MANY_CONNECTIONS)
             return
         self._set_deadline(self._options.request_s, self._timed_out)
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -106,3 +106,7 @@ def text_answer(text: str, status: HTTPStatus = HTTPStatus.OK) -> Answer:
 
 def bad_request(error: BadRequest) -> Answer:
     return json_answer({"problem": str(error)}, HTTPStatus.BAD_REQUEST)
+
+
+TOO_MANY_CONNECTIONS: Final = text_answer("too many connections; try again\n", HTTPStatus.SERVICE_UNAVAILABLE)
+"""The server has not looked at the request."""
