@@ -29,7 +29,7 @@ class EtcdClientError(errors.QuorateError):
     @property
     def is_transient(self) -> bool:
         """It may pass by itself: no member could be reached, or the one that was asked could not do it now."""
-        return self.error is None or self.error.value[0] in _TROUBLED
+        return self.error is None or self.error is EtcdError.TOO_MANY_REQUESTS or self.error.value[0] in _TROUBLED
 
 
 class NotDone(EtcdClientError, errors.Refused):
