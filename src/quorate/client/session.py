@@ -153,7 +153,7 @@ class Session:
             try:
                 return (await self.once.commit()).revision
             except NotDone:
-                # A full disk is made room on some day.
+                # Retry: the disk may have room later.
                 await asyncio.sleep(self.ttl_s / RENEWALS_PER_LIFE)
 
 

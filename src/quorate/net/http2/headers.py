@@ -26,7 +26,7 @@ _MAX_REMEMBERED = 256
 _MAX_REMEMBERED_BYTES = 32 << 10
 """As lists are counted; in memory it is three times as much, for each connection, however long it is idle."""
 _MAX_KEPT_BYTES = 8 << 10
-"""Of one."""
+"""Larger header blocks are not cached."""
 
 
 class Headers:

@@ -203,7 +203,7 @@ class Accounts:
         return role
 
     def _put(self, record: User | Role, more_bytes: int) -> bool:
-        """`more_bytes`: than the one before.  To measure both would take long where they are large."""
+        """`more_bytes`: how much the record grows.  Measuring a large record would take long."""
         table: dict[str, Any] = self.users if isinstance(record, User) else self.roles
         if more_bytes > 0 and self.held_bytes + more_bytes > MAX_BYTES:
             raise Refusal(EtcdError.NO_SPACE)
