@@ -132,6 +132,22 @@ def test_calls_outlive_their_leader(cluster: Cluster) -> None:
     assert {run.result().answer for run in runs} == {b"[0,0]"}
 
 
+def test_large_calls_neither_overtake_nor_go_after_their_deadline(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lost: set[int] = set()
+    monkeypatch.setattr(Post, "send", lambda post, node, note: lost.add(note.number))
+    machine, door = cluster.nodes.machine(cluster.follower), cluster.door(cluster.follower)
+    calls = [
+        cluster.simulation.start(machine, door.call(APPLES, "add", bytes(size), deadline_s=1.0))
+        for size in (MAX_UNDER_WAY_BYTES // 4, MAX_UNDER_WAY_BYTES, MAX_UNDER_WAY_BYTES // 4)
+    ]
+    cluster.simulation.step_while(lambda: not all(call.done() for call in calls))
+    problems = [call.result().problem for call in calls]
+    assert [problem.code for problem in problems if problem] == ["unknown", "unavailable", "unavailable"]
+    assert len(lost) == 1
+
+
 def test_large_calls_go_to_the_leader_one_after_another(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[int] = []
     send = Post.send

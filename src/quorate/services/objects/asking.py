@@ -150,7 +150,8 @@ class Asker:
         """To another node.  If not, it goes later."""
         if len(asking.call.arguments) <= LARGE_BYTES or asking.number in self._large:
             return True
-        if not self._has_room(asking):
+        is_first = next(iter(self._waiting), asking.number) == asking.number
+        if not (is_first and self._has_room(asking)):
             self._waiting[asking.number] = None
             return False
         self._waiting.pop(asking.number, None)
@@ -163,9 +164,9 @@ class Asker:
     def _let_go(self, number: int) -> None:
         """It is answered, or its time is over."""
         self._waiting.pop(number, None)
-        if self._large.pop(number, None) is not None:
-            while self._waiting and self._has_room(first := self._asking[next(iter(self._waiting))]):
-                self._send(first)
+        self._large.pop(number, None)
+        while self._waiting and self._has_room(first := self._asking[next(iter(self._waiting))]):
+            self._send(first)
 
     def count(self) -> int:
         return len(self._asking)
@@ -187,7 +188,10 @@ class Asker:
             self._told(asking, note.attempt, Outcome(note.answer, note.problem, note.token))
 
     def tick(self, now_ms: int) -> None:
-        for number in self._deadlines.late(now_ms):
+        late = self._deadlines.late(now_ms)
+        for number in late:
+            self._waiting.pop(number, None)  # first of all: the end of one would send the next
+        for number in late:
             asking = self._asking[number]
             why = "nobody leads" if self._leader is None else "too much is on its way to the leader"
             is_certain = asking.sent_ms is None and not asking.again
