@@ -47,8 +47,8 @@ MUTANTS: Final = (
         "the leader dies, and what was answered never was",
         Change(
             _LINES,
-            "self._submissions.submit(self._encode(command), batch, self._generation)",
-            "self._submissions.submit(self._encode(command), batch, self._generation); self._answer(batch)",
+            "rows=len(command.tasks))",
+            "rows=len(command.tasks)); self._answer(batch)",
         ),
     ),
     _mutant(

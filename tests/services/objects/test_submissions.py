@@ -17,6 +17,10 @@ class Log:
 
     def __init__(self) -> None:
         self.submitted: list[tuple[bytes, Waiter]] = []
+        self.others_lag = False
+
+    def is_followed(self) -> bool:
+        return not self.others_lag
 
     def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], generation: int | None = None) -> None:
         self.submitted += zip(commands, waiters, strict=True)
@@ -83,3 +87,16 @@ def test_no_more_calls_are_taken_while_much_waits() -> None:
     log.submitted[0][1].applied(1)
     log.submitted[1][1].applied(2)
     assert relieved == [False]
+
+
+def test_a_commit_of_many_rows_waits_until_all_nodes_have_applied_the_last() -> None:
+    log, submissions = make()
+    for name in (b"a", b"b"):
+        submissions.submit(name, Told(), rows=1_000)
+    log.others_lag = True
+    log.submitted[0][1].applied(1)
+    submissions.submit(b"c", Told(), rows=2)
+    assert log.names() == b"ac"
+    log.others_lag = False
+    submissions.resume()
+    assert log.names() == b"acb"

@@ -296,6 +296,7 @@ class ObjectsDoor:
         """Everything here looks into the store anew, each time."""
 
     def relieved(self) -> None:
+        self._submissions.resume()
         if not self._is_congested():
             self._room.set()
 

@@ -395,7 +395,7 @@ class Lines:
         if command is None:
             self._group.barrier(partial(self._confirm, batch))
         else:
-            self._submissions.submit(self._encode(command), batch, self._generation)
+            self._submissions.submit(self._encode(command), batch, self._generation, rows=len(command.tasks))
 
     def _adapt_room(self, kind: str, calls: int, took_s: float) -> None:
         """So many calls have run together, and have taken so long."""

@@ -390,7 +390,8 @@ class Runs:
         submitted = _Submitted()
         was_in_doubt, trip.in_doubt = trip.in_doubt, True
         follows = any(isinstance(seen, bytes) for seen in attempt.reads.values())
-        self._submissions.submit(msgspec.msgpack.encode(command), submitted, follows=follows)
+        rows = len(command.writes) + len(command.tasks)
+        self._submissions.submit(msgspec.msgpack.encode(command), submitted, rows=rows, follows=follows)
         if trip.task or not self._lines.leads():
             result = await submitted.outcome
         else:
