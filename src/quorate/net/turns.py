@@ -10,8 +10,6 @@ Connections of peers take no part: they are never put off.
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol
@@ -199,14 +197,3 @@ class Turns:
                 client.adjust_reading()
             began_s, now_s = now_s, self.clock()
             backlog.adapt_share(now_s - began_s)
-
-
-def own_turns() -> Turns:
-    """For a listener outside a node.  They follow the loop that is running when they are used."""
-    return Turns(_loop_clock, lambda then: asyncio.get_running_loop().call_soon(then))
-
-
-def _loop_clock() -> float:
-    """uvloop's clock stands still within a turn.  A simulated loop must never see real time."""
-    loop = asyncio.get_running_loop()
-    return time.perf_counter() if type(loop).__module__ == "uvloop" else loop.time()

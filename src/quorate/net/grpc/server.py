@@ -19,8 +19,9 @@ from quorate.net.grpc.status import Code
 from quorate.net.http1.server import HttpServer
 from quorate.net.http2.limits import Limits
 from quorate.net.newcomers import HTTP2, Newcomers
+from quorate.net.own_turns import own_turns
 from quorate.net.tls import Entrance
-from quorate.net.turns import Turns, own_turns
+from quorate.net.turns import Turns
 from quorate.net.unsent import Unsent
 
 LOOK_AFTER_S: Final = 10.0

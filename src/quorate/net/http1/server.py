@@ -15,8 +15,9 @@ from quorate.net.credentials import Credentials
 from quorate.net.http1.connection import HttpConnection
 from quorate.net.http1.messages import Answer, Answering, BadRequest, Reply, Request, bad_request, json_answer
 from quorate.net.newcomers import Newcomers
+from quorate.net.own_turns import own_turns
 from quorate.net.tls import Entrance
-from quorate.net.turns import Turns, own_turns
+from quorate.net.turns import Turns
 from quorate.net.unsent import Unsent
 
 _log = logging.getLogger(__name__)
