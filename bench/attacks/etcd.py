@@ -54,14 +54,27 @@ def sorted_ranges_in_txn(target: Target) -> None:
     ask(target, TXN, repeat(pb.TxnRequest(success=[put, *[pb.RequestOp(request_range=LAST_BY_VALUE)] * 19])))
 
 
-def compares_over_ranges(target: Target) -> None:
+def compares_over_ranges(target: Target, at_a_time: int = 1) -> None:
     """Transactions with 9 compares that each hold for all keys."""
     compare = pb.Compare(
         key=FIRST, range_end=END, target=pb.Compare.VALUE, result=pb.Compare.NOT_EQUAL, value=b"something else"
     )
     put = pb.RequestOp(request_put=pb.PutRequest(key=b"x", value=b"x"))
     target.begin()
-    ask(target, TXN, repeat(pb.TxnRequest(compare=[compare] * 9, success=[put])))
+    ask(target, TXN, repeat(pb.TxnRequest(compare=[compare] * 9, success=[put])), at_a_time)
+
+
+def compares_at_once(target: Target) -> None:
+    """300 such transactions at a time: few bytes, and much work for every node."""
+    compares_over_ranges(target, at_a_time=300)
+
+
+def transactions_at_once(target: Target) -> None:
+    """1,000 transactions at a time, each of which deletes 125 small ranges."""
+    ranges = (pb.DeleteRangeRequest(key=b"%03d" % number, range_end=b"%03d0" % number) for number in range(125))
+    request = pb.TxnRequest(success=[pb.RequestOp(request_delete_range=each) for each in ranges])
+    target.begin()
+    ask(target, TXN, repeat(request), at_a_time=1_000)
 
 
 def sorted_ranges_at_once(target: Target) -> None:
@@ -159,6 +172,8 @@ ATTACKS = (
     nothing,
     sorted_ranges_in_txn,
     compares_over_ranges,
+    compares_at_once,
+    transactions_at_once,
     sorted_ranges_at_once,
     ranges_of_an_old_revision,
     deletion_of_all_keys,

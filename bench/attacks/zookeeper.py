@@ -232,12 +232,10 @@ def writes_in_halves(target: Target) -> None:
     threading.Event().wait()
 
 
-def small_writes(target: Target) -> None:
-    """More small writes than the cluster can do: 8 sessions with 500 under way each."""
-    session = Session(target)
-    session.call(Op.CREATE, Create(b"/small", b"").encode())
+def write_ahead(target: Target, write: bytes, sessions: int = 8) -> None:
+    """Each session keeps 500 such writes of `/small` under way."""
+    Session(target).call(Op.CREATE, Create(b"/small", b"").encode())
     target.begin()
-    write = request(Op.SET_DATA, SetData(b"/small", bytes(100)).encode())
 
     def client() -> None:
         own = Session(target)
@@ -245,7 +243,17 @@ def small_writes(target: Target) -> None:
         while own.receive():
             own.send(write)
 
-    at_once(8, client)
+    at_once(sessions, client)
+
+
+def small_writes(target: Target) -> None:
+    """More small writes than the cluster can do: 100 sessions with 500 under way each."""
+    write_ahead(target, request(Op.SET_DATA, SetData(b"/small", bytes(100)).encode()), sessions=100)
+
+
+def small_multis(target: Target) -> None:
+    """8 sessions with 500 multis of 50 operations under way each: few bytes, and much work for every node."""
+    write_ahead(target, request(Op.MULTI, pack_multi((SetData(b"/small", b""),) * 50)))
 
 
 ATTACKS = (
@@ -266,4 +274,5 @@ ATTACKS = (
     largest_values,
     writes_in_halves,
     small_writes,
+    small_multis,
 )

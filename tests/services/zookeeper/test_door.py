@@ -15,6 +15,7 @@ from quorate.services.interface import Refused
 from quorate.services.zookeeper import connection as door_connection
 from quorate.services.zookeeper.errors import ErrorCode
 from quorate.services.zookeeper.jute import NULL, Reader, pack_buffer
+from quorate.services.zookeeper.pipeline import MAX_OPERATIONS
 from quorate.services.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
@@ -24,6 +25,8 @@ from quorate.services.zookeeper.protocol import (
     Create,
     Op,
     PathAndWatch,
+    SetData,
+    pack_multi,
 )
 from quorate.services.zookeeper.znode import NO_CHILDREN, Znode
 from tests.services.zookeeper.harness import Cluster, on_simulated_loop
@@ -74,6 +77,35 @@ def test_pipelined_writes_are_submitted_in_one_batch() -> None:
             for number in range(1, 101):
                 assert (await raw.reply())[0] == number
             assert cluster.nodes[1].group.submissions == before + 1
+
+    on_simulated_loop(work)
+
+
+@pytest.mark.parametrize("operations", [1, 50])
+def test_clients_that_write_ahead_leave_room_for_others_and_keep_their_order(operations: int) -> None:
+    change = SetData(b"/", bytes(10))
+    op, record = (Op.SET_DATA, change.encode()) if operations == 1 else (Op.MULTI, pack_multi((change,) * operations))
+    xids = range(1, 1 + 1_000 // operations)
+
+    async def work() -> None:
+        async with Cluster() as cluster:
+            modest, *hasty = [await Raw.open(cluster.endpoints[0]) for _ in range(7)]
+            cluster.hold()
+            for raw in hasty:
+                for xid in xids:
+                    raw.send(xid, op, record)
+            await asyncio.sleep(0.5)
+            modest.send_create(1, b"/modest")
+            await asyncio.sleep(0.1)
+            cluster.release()
+            modest_zxid = (await modest.reply())[1]
+            before = 0
+            for raw in hasty:
+                replies = [await raw.reply() for _ in xids]
+                assert [(xid, code) for xid, _, code, _ in replies] == [(xid, 0) for xid in xids]
+                before += operations * sum(zxid < modest_zxid for _, zxid, _, _ in replies)
+            assert before < 1.2 * MAX_OPERATIONS
+            assert cluster.nodes[1].door.pipeline.admit(0, [b""] * (MAX_OPERATIONS - 1)), "nothing is counted any more"
 
     on_simulated_loop(work)
 

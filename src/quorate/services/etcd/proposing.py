@@ -48,8 +48,8 @@ Waiter: TypeAlias = Call | Proposal
 
 
 class Proposer(Protocol):
-    def propose(self, command: bytes, waiter: Waiter) -> None:
-        """Replicate a command (`commands`) that was checked.
+    def propose(self, command: bytes, waiter: Waiter, cost: int = 0) -> None:
+        """Replicate a command (`commands`) that was checked.  `cost`: see `transactions.range_cost`.
 
         A call may be failed from inside, where too much waits already or the command is too large.
         """

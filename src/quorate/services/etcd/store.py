@@ -51,6 +51,7 @@ from quorate.services.etcd.transactions import (
     find_error,
     is_read_only,
     put_bytes,
+    range_cost,
     sorted_keys_of,
 )
 from quorate.services.etcd.versions import VERSION_OVERHEAD_BYTES, Version, encode_key_value
@@ -328,6 +329,10 @@ class Store:
         Doors ask before they propose a change: settings may differ, and a log is applied again under later ones.
         """
         return self._keyspace.sizes.total + more_bytes >= self.quota_bytes
+
+    def range_cost(self, request: pb.TxnRequest) -> int:
+        """See `transactions.range_cost`."""
+        return range_cost(self._keyspace, request)
 
     def has_alarm(self, max_request_bytes: int) -> bool:
         """etcd's alarm NOSPACE: the quota refuses the largest put that may be asked for."""

@@ -14,7 +14,7 @@ that send requests as large as they are on the wire do not come to that: the gRP
 
 Calls that are under way together have no order.  So large commands, about a piece at a time, wait until all nodes have
 applied those before them (`Group.is_followed`), and others go before them: these wait for one such piece of each node
-at most, however many a client sends at once.
+at most, however many a client sends at once.  Small commands that cost much work wait in `costly` first.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from quorate.consensus.replica import Leadership
 from quorate.net.grpc.calls import Call
 from quorate.services.etcd.auth.callers import Callers
 from quorate.services.etcd.auth.tokens import Ahead
+from quorate.services.etcd.costly import FREE_COST, MAX_WAITING, Costly
 from quorate.services.etcd.errors import EtcdError, Refusal
 from quorate.services.etcd.header import HeaderWriter
 from quorate.services.etcd.proposing import Proposal, Waiter
@@ -119,6 +120,7 @@ class Submissions:
         """Pieces of large commands ..."""
         self._awaits_large = False
         """... of which one is under way."""
+        self._costly: Costly[_Held] = Costly(group.now_ms)
         self._under_way: deque[_Submitted] = deque()
         self._congested = False
         self._held_bytes = 0
@@ -129,9 +131,9 @@ class Submissions:
         self.failed = 0
         """Of them, those that got no result in time, or none at all."""
 
-    def propose(self, command: bytes, waiter: Waiter) -> None:
+    def propose(self, command: bytes, waiter: Waiter, cost: int = 0) -> None:
         if self._accounts.enabled:
-            signed = self._sign(command, waiter)
+            signed = self._sign(command, waiter, cost)
             if signed is None:
                 return
             command = signed
@@ -139,7 +141,10 @@ class Submissions:
         if size_bytes > self._max_command_bytes:
             _fail(waiter, EtcdError.REQUEST_TOO_LARGE)
             return
-        if self._new_bytes + self._held_bytes > MAX_HELD_BYTES:
+        is_costly = cost > FREE_COST
+        if self._new_bytes + self._held_bytes > MAX_HELD_BYTES or (
+            is_costly and len(self._costly.waiting) >= MAX_WAITING
+        ):
             _fail(waiter, EtcdError.TOO_MANY_REQUESTS)
             return
         if self._has_stopped:
@@ -148,11 +153,16 @@ class Submissions:
         if not self._commands:
             self._schedule()
         self.count += 1
+        if is_costly:
+            held = _Held([command], [waiter], self._group.now_ms() + self._timeout_ms)
+            self._held_bytes += held.size_bytes
+            self._costly.add(held, cost, size_bytes)
+            return
         self._new_bytes += size_bytes
         self._commands.append(command)
         self._waiters.append(waiter)
 
-    def _sign(self, command: bytes, waiter: Waiter) -> bytes | None:
+    def _sign(self, command: bytes, waiter: Waiter, cost: int) -> bytes | None:
         """The command with its user.  None: the waiter has failed, or comes again behind a barrier."""
         call = waiter.caller if isinstance(waiter, Proposal) else waiter
         if call is None:
@@ -162,17 +172,17 @@ class Submissions:
         except Refusal as refusal:
             _fail(waiter, refusal.error)
         except Ahead:
-            self._group.barrier(lambda passed: self._propose_again(command, waiter, call, passed))
+            self._group.barrier(lambda passed: self._propose_again(command, waiter, cost, call, passed))
         return None
 
-    def _propose_again(self, command: bytes, waiter: Waiter, call: Call, passed: bool) -> None:
+    def _propose_again(self, command: bytes, waiter: Waiter, cost: int, call: Call, passed: bool) -> None:
         """This node has heard of all users that there were."""
         if not passed:
             _fail(waiter, EtcdError.LEADER_CHANGED)
             return
         error = self._callers.why_unknown(call) if self._accounts.enabled else None
         if error is None:
-            self.propose(command, waiter)
+            self.propose(command, waiter, cost)
         else:
             _fail(waiter, error)
 
@@ -202,6 +212,8 @@ class Submissions:
                 self._hold([pair for pair in pairs if len(pair[0]) >= LARGE_COMMAND_BYTES], deadline_ms, self._large)
         while self._held and not self._congested:
             self._hand_over_held(self._held.popleft(), are_large=False)
+        while self._costly.waiting and not self._congested and (due := self._costly.take()) is not None:
+            self._hand_over_held(due, are_large=False)
         while self._large and not (self._congested or self._awaits_large) and self._group.is_followed():
             self._hand_over_held(self._large.popleft(), are_large=True)
 
@@ -245,9 +257,10 @@ class Submissions:
     def stop(self) -> None:
         """The node stops: the group was not given these, and gets no more."""
         self._has_stopped = True
-        waiters = [waiter for held in (*self._held, *self._large) for waiter in held.waiters] + self._waiters
+        waiters = [waiter for held in self._all_held() for waiter in held.waiters] + self._waiters
         self._held.clear()
         self._large.clear()
+        self._costly.waiting.clear()
         self._commands, self._waiters = [], []
         self._new_bytes = self._held_bytes = 0
         for waiter in waiters:
@@ -319,15 +332,21 @@ class Submissions:
                 submitted.deadline_ms = _NEVER_MS
                 self.failed += submitted.left
                 _time_out(submitted.waiters[-submitted.left :])
-        for held in (*self._held, *self._large):
+        for held in self._all_held():
             if held.deadline_ms <= now_ms:
                 held.deadline_ms = _NEVER_MS
                 self.failed += len(held.waiters)
                 _time_out(held.waiters)
                 self._held_bytes -= held.drop_over()
+        if self._costly.waiting:
+            self._costly.keep(lambda held: bool(held.waiters))
+            self._schedule()
+
+    def _all_held(self) -> list[_Held]:
+        return [*self._held, *self._large, *[item[2] for item in self._costly.waiting]]
 
     def outstanding(self) -> int:
-        held = sum(len(held.waiters) for held in (*self._held, *self._large))
+        held = sum(len(held.waiters) for held in self._all_held())
         return len(self._commands) + held + sum(submitted.left for submitted in self._under_way)
 
 

@@ -32,6 +32,8 @@ ABSENT: Final = Version(b"", b"", 0, 0, 0, 0)
 """What a key is compared as where it is not there."""
 
 COMPARED_AT_ONCE: Final = 32
+RANGE_COST: Final = 16
+"""Finding a range takes about as long as comparing so many versions."""
 _SMALLEST_PUT_BYTES: Final = 4
 """Of a put without a key, as an operation of a transaction."""
 FADED_FOR_ONE: Final = 5
@@ -109,6 +111,25 @@ def _branch_bytes(operations: Iterable[pb.RequestOp]) -> int:
         elif kind == "request_txn":
             total += put_bytes(operation.request_txn)
     return total
+
+
+def range_cost(keyspace: Keyspace, request: pb.TxnRequest) -> int:
+    """Estimate the work on ranges that every replica would do now, in compared versions.
+
+    It counts both branches, and stops at about MAX_COMPARED.  Deleted keys do not count: their puts have paid for them.
+    """
+    cost = 0
+    for compare in request.compare:
+        if compare.range_end and cost < MAX_COMPARED:
+            keys = keyspace.live.count(compare.key, end_of(compare.range_end))
+            cost += RANGE_COST + keys * (1 + (len(compare.value) >> 10))
+    for operation in (*request.success, *request.failure):
+        kind = operation.WhichOneof("request")
+        if kind == "request_delete_range" and operation.request_delete_range.range_end:
+            cost += RANGE_COST
+        elif kind == "request_txn" and cost < MAX_COMPARED:
+            cost += range_cost(keyspace, operation.request_txn)
+    return cost
 
 
 class Planner:

@@ -323,14 +323,14 @@ class Connection(asyncio.Protocol):
                         push(znode.stat)
                         made_bytes += reply_bytes
             elif op in FORWARDED:
-                if len(in_flight) >= door.config.max_requests_in_flight:
+                if len(in_flight) >= door.pipeline.least and not door.pipeline.admit(len(in_flight), door.commands):
                     self.stalled |= Stall.BEHIND_WRITES
                     break
                 write = Write(self, xid)
                 in_flight.append(write)
                 door.commands.append(self.prefix + data[at + 8 : end])
                 door.waiters.append(write)
-                if op == -11 or length >= LARGE_COMMAND_BYTES:
+                if op == -11 or length >= LARGE_COMMAND_BYTES or (op == 14 and not door.pipeline.admit_multi(length)):
                     self._stop_behind(write, op)
             elif op == 11:
                 # Also in front of unanswered writes: a ping's reply has no place in the order of the others.
@@ -358,7 +358,7 @@ class Connection(asyncio.Protocol):
         return at
 
     def _stop_behind(self, write: Write, op: int) -> None:
-        """The newest write ends the session, or is large."""
+        """The newest write ends the session, or has to wait among the large ones."""
         if op == -11:
             self.stalled |= Stall.ENDING
             return

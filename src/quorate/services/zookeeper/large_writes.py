@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Container
 from typing import TYPE_CHECKING, Final
 
-from quorate.services.interface import Group
+from quorate.services.interface import LARGE_COMMAND_BYTES, Group
 
 if TYPE_CHECKING:
     from quorate.services.zookeeper.connection import Connection, Write
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 TOGETHER_BYTES: Final = 512 << 10
 """Once so many bytes go together, the next write waits until all nodes have applied them."""
+MULTI_WEIGHT: Final = 8
+"""Small multis wait here while the `pipeline` is full.  Each of their bytes counts so many times."""
 
 
 class LargeWrites:
@@ -47,7 +49,7 @@ class LargeWrites:
                 commands.append(command)
                 waiters.append(write)
                 self._under_way.append(write)
-                size_bytes += len(command)
+                size_bytes += len(command) * (1 if len(command) >= LARGE_COMMAND_BYTES else MULTI_WEIGHT)
 
     def drop(self, connections: Container[Connection]) -> None:
         """An earlier write of theirs was lost."""
