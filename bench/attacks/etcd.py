@@ -77,6 +77,13 @@ def transactions_at_once(target: Target) -> None:
     ask(target, TXN, repeat(request), at_a_time=1_000)
 
 
+def empty_transactions(target: Target) -> None:
+    """100 transactions at a time, each with 2,000 nested ones that do nothing."""
+    inner = pb.TxnRequest(success=[pb.RequestOp(request_txn=pb.TxnRequest())] * 63)
+    target.begin()
+    ask(target, TXN, repeat(pb.TxnRequest(success=[pb.RequestOp(request_txn=inner)] * 32)), at_a_time=100)
+
+
 def sorted_ranges_at_once(target: Target) -> None:
     """300 streams at a time, each a range over all keys sorted by value with limit 1."""
     target.begin()
@@ -174,6 +181,7 @@ ATTACKS = (
     compares_over_ranges,
     compares_at_once,
     transactions_at_once,
+    empty_transactions,
     sorted_ranges_at_once,
     ranges_of_an_old_revision,
     deletion_of_all_keys,

@@ -105,7 +105,9 @@ def test_clients_that_write_ahead_leave_room_for_others_and_keep_their_order(ope
                 assert [(xid, code) for xid, _, code, _ in replies] == [(xid, 0) for xid in xids]
                 before += operations * sum(zxid < modest_zxid for _, zxid, _, _ in replies)
             assert before < 1.2 * MAX_OPERATIONS
-            assert cluster.nodes[1].door.pipeline.admit(0, [b""] * (MAX_OPERATIONS - 1)), "nothing is counted any more"
+            assert cluster.nodes[1].door.pipeline.has_room(0, [b""] * (MAX_OPERATIONS - 1)), (
+                "nothing is counted any more"
+            )
 
     on_simulated_loop(work)
 

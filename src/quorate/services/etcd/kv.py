@@ -91,7 +91,7 @@ class KeyCalls:
                 call.fail(*EtcdError.NO_SPACE.value)
                 return
         if not is_read_only(request) or self._store.is_halted:
-            self._proposer.propose(commands.TXN + message, call, self._store.range_cost(request))
+            self._proposer.propose(commands.TXN + message, call, self._store.estimate_cost(request))
         else:
             add = self._reads.add_serializable if checks.is_serializable(request) else self._reads.add
             add(call, request, self._store.txn, len(message))

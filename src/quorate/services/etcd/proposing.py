@@ -49,7 +49,7 @@ Waiter: TypeAlias = Call | Proposal
 
 class Proposer(Protocol):
     def propose(self, command: bytes, waiter: Waiter, cost: int = 0) -> None:
-        """Replicate a command (`commands`) that was checked.  `cost`: see `transactions.range_cost`.
+        """Replicate a command (`commands`) that was checked.  `cost`: see `transactions.estimate_cost`.
 
         A call may be failed from inside, where too much waits already or the command is too large.
         """

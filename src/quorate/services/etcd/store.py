@@ -48,10 +48,10 @@ from quorate.services.etcd.transactions import (
     count_keys,
     delete_keys,
     deleted_keys,
+    estimate_cost,
     find_error,
     is_read_only,
     put_bytes,
-    range_cost,
     sorted_keys_of,
 )
 from quorate.services.etcd.versions import VERSION_OVERHEAD_BYTES, Version, encode_key_value
@@ -330,9 +330,9 @@ class Store:
         """
         return self._keyspace.sizes.total + more_bytes >= self.quota_bytes
 
-    def range_cost(self, request: pb.TxnRequest) -> int:
-        """See `transactions.range_cost`."""
-        return range_cost(self._keyspace, request)
+    def estimate_cost(self, request: pb.TxnRequest) -> int:
+        """See `transactions.estimate_cost`."""
+        return estimate_cost(self._keyspace, request)
 
     def has_alarm(self, max_request_bytes: int) -> bool:
         """etcd's alarm NOSPACE: the quota refuses the largest put that may be asked for."""

@@ -28,11 +28,12 @@ from quorate.consensus.replica import Leadership
 from quorate.net.grpc.calls import Call
 from quorate.services.etcd.auth.callers import Callers
 from quorate.services.etcd.auth.tokens import Ahead
-from quorate.services.etcd.costly import FREE_COST, MAX_WAITING, Costly
+from quorate.services.etcd.costly import MAX_UNDER_WAY, Costly
 from quorate.services.etcd.errors import EtcdError, Refusal
 from quorate.services.etcd.header import HeaderWriter
 from quorate.services.etcd.proposing import Proposal, Waiter
 from quorate.services.etcd.results import Result
+from quorate.services.etcd.transactions import FREE_COST
 from quorate.services.interface import LARGE_COMMAND_BYTES, Group, Refused
 
 PIECE_BYTES: Final = 512 << 10
@@ -120,7 +121,9 @@ class Submissions:
         """Pieces of large commands ..."""
         self._awaits_large = False
         """... of which one is under way."""
-        self._costly: Costly[_Held] = Costly(group.now_ms)
+        self._costly: Costly[_Held] = Costly(group.now_ms, _is_wanted)
+        self._costly_under_way: dict[int, Waiter] = {}
+        """By the waiter's id."""
         self._under_way: deque[_Submitted] = deque()
         self._congested = False
         self._held_bytes = 0
@@ -141,10 +144,7 @@ class Submissions:
         if size_bytes > self._max_command_bytes:
             _fail(waiter, EtcdError.REQUEST_TOO_LARGE)
             return
-        is_costly = cost > FREE_COST
-        if self._new_bytes + self._held_bytes > MAX_HELD_BYTES or (
-            is_costly and len(self._costly.waiting) >= MAX_WAITING
-        ):
+        if self._new_bytes + self._held_bytes > MAX_HELD_BYTES:
             _fail(waiter, EtcdError.TOO_MANY_REQUESTS)
             return
         if self._has_stopped:
@@ -153,14 +153,19 @@ class Submissions:
         if not self._commands:
             self._schedule()
         self.count += 1
-        if is_costly:
-            held = _Held([command], [waiter], self._group.now_ms() + self._timeout_ms)
-            self._held_bytes += held.size_bytes
-            self._costly.add(held, cost, size_bytes)
+        if cost > FREE_COST:
+            self._hold_costly(command, waiter, cost)
             return
         self._new_bytes += size_bytes
         self._commands.append(command)
         self._waiters.append(waiter)
+
+    def _hold_costly(self, command: bytes, waiter: Waiter, cost: int) -> None:
+        held = _Held([command], [waiter], self._group.now_ms() + self._timeout_ms)
+        if self._costly.add("" if isinstance(waiter, Proposal) else waiter.peer, held, cost):
+            self._held_bytes += held.size_bytes
+        else:
+            _fail(waiter, EtcdError.TOO_MANY_REQUESTS)
 
     def _sign(self, command: bytes, waiter: Waiter, cost: int) -> bytes | None:
         """The command with its user.  None: the waiter has failed, or comes again behind a barrier."""
@@ -212,10 +217,29 @@ class Submissions:
                 self._hold([pair for pair in pairs if len(pair[0]) >= LARGE_COMMAND_BYTES], deadline_ms, self._large)
         while self._held and not self._congested:
             self._hand_over_held(self._held.popleft(), are_large=False)
-        while self._costly.waiting and not self._congested and (due := self._costly.take()) is not None:
-            self._hand_over_held(due, are_large=False)
+        if self._costly.count:
+            self._hand_over_costly()
         while self._large and not (self._congested or self._awaits_large) and self._group.is_followed():
             self._hand_over_held(self._large.popleft(), are_large=True)
+
+    def _hand_over_costly(self) -> None:
+        while not self._congested and len(self._costly_under_way) < MAX_UNDER_WAY:
+            held = self._costly.take()
+            if held is None:
+                return
+            if not _is_wanted(held):
+                self._held_bytes -= held.size_bytes
+            elif len(held.commands[0]) >= LARGE_COMMAND_BYTES:
+                self._large.append(held)
+            else:
+                self._costly_under_way[id(held.waiters[0])] = held.waiters[0]
+                self._hand_over_held(held, are_large=False)
+
+    def _costly_came_back(self, waiters: Sequence[Waiter]) -> None:
+        if self._costly_under_way:
+            for waiter in waiters:
+                self._costly_under_way.pop(id(waiter), None)
+            self._schedule()
 
     def _hand_over_held(self, held: _Held, are_large: bool) -> None:
         self._held_bytes -= held.size_bytes
@@ -251,7 +275,7 @@ class Submissions:
     def relieved(self) -> None:
         """The group takes commands again, or large ones."""
         self._congested = False
-        if self._held or self._large:
+        if self._held or self._large or self._costly.count:
             self._schedule()
 
     def stop(self) -> None:
@@ -260,7 +284,7 @@ class Submissions:
         waiters = [waiter for held in self._all_held() for waiter in held.waiters] + self._waiters
         self._held.clear()
         self._large.clear()
-        self._costly.waiting.clear()
+        self._costly.clear()
         self._commands, self._waiters = [], []
         self._new_bytes = self._held_bytes = 0
         for waiter in waiters:
@@ -281,6 +305,7 @@ class Submissions:
             else:
                 waiter.reply(write_header(result.revision) + result.body)
         self._came_back(len(waiters))
+        self._costly_came_back(waiters)
 
     def _came_back(self, count: int) -> None:
         under_way = self._under_way
@@ -321,6 +346,7 @@ class Submissions:
             elif submitted.are_large:
                 self._large_came_back()
         self._under_way = kept
+        self._costly_came_back(waiters)
         self.failed += len(waiters)
         for waiter in waiters:
             _fail(waiter, error)
@@ -338,16 +364,19 @@ class Submissions:
                 self.failed += len(held.waiters)
                 _time_out(held.waiters)
                 self._held_bytes -= held.drop_over()
-        if self._costly.waiting:
-            self._costly.keep(lambda held: bool(held.waiters))
+        if self._costly.count:
             self._schedule()
 
     def _all_held(self) -> list[_Held]:
-        return [*self._held, *self._large, *[item[2] for item in self._costly.waiting]]
+        return [*self._held, *self._large, *self._costly.waiting()]
 
     def outstanding(self) -> int:
         held = sum(len(held.waiters) for held in self._all_held())
         return len(self._commands) + held + sum(submitted.left for submitted in self._under_way)
+
+
+def _is_wanted(held: _Held) -> bool:
+    return any(isinstance(waiter, Proposal) or not waiter.is_over for waiter in held.waiters)
 
 
 def _size(commands: Sequence[bytes]) -> int:

@@ -32,8 +32,10 @@ ABSENT: Final = Version(b"", b"", 0, 0, 0, 0)
 """What a key is compared as where it is not there."""
 
 COMPARED_AT_ONCE: Final = 32
-RANGE_COST: Final = 16
-"""Finding a range takes about as long as comparing so many versions."""
+ITEM_COST: Final = 4
+"""A compare, a deletion or a nested transaction takes about as long as comparing so many versions."""
+FREE_COST: Final = 128
+"""A transaction up to this cost is not paced (`costly`).  A compare over a range always costs more."""
 _SMALLEST_PUT_BYTES: Final = 4
 """Of a put without a key, as an operation of a transaction."""
 FADED_FOR_ONE: Final = 5
@@ -113,22 +115,23 @@ def _branch_bytes(operations: Iterable[pb.RequestOp]) -> int:
     return total
 
 
-def range_cost(keyspace: Keyspace, request: pb.TxnRequest) -> int:
-    """Estimate the work on ranges that every replica would do now, in compared versions.
+def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> int:
+    """Estimate the work that every replica would do now, in compared versions.
 
-    It counts both branches, and stops at about MAX_COMPARED.  Deleted keys do not count: their puts have paid for them.
+    It counts both branches, and stops at about MAX_COMPARED.  Puts, reads and deleted keys do not count:
+    receiving them takes as long as applying them.
     """
-    cost = 0
+    cost = ITEM_COST * len(request.compare)
     for compare in request.compare:
         if compare.range_end and cost < MAX_COMPARED:
             keys = keyspace.live.count(compare.key, end_of(compare.range_end))
-            cost += RANGE_COST + keys * (1 + (len(compare.value) >> 10))
+            cost += FREE_COST + keys * (1 + (len(compare.value) >> 10))
     for operation in (*request.success, *request.failure):
         kind = operation.WhichOneof("request")
-        if kind == "request_delete_range" and operation.request_delete_range.range_end:
-            cost += RANGE_COST
+        if kind == "request_delete_range":
+            cost += ITEM_COST * (4 if operation.request_delete_range.range_end else 1)
         elif kind == "request_txn" and cost < MAX_COMPARED:
-            cost += range_cost(keyspace, operation.request_txn)
+            cost += ITEM_COST + estimate_cost(keyspace, operation.request_txn)
     return cost
 
 

@@ -282,7 +282,7 @@ class Connection(asyncio.Protocol):
         door = self.door
         find = door.store.tree.read
         zxid = door.store.zxid
-        in_flight = self.in_flight
+        in_flight, pipeline = self.in_flight, door.pipeline
         push = self.out.append
         max_frame_bytes = door.config.max_frame_bytes
         head_of = FRAME_HEAD.unpack_from
@@ -323,14 +323,14 @@ class Connection(asyncio.Protocol):
                         push(znode.stat)
                         made_bytes += reply_bytes
             elif op in FORWARDED:
-                if len(in_flight) >= door.pipeline.least and not door.pipeline.admit(len(in_flight), door.commands):
+                if len(in_flight) >= pipeline.min_in_flight and not pipeline.has_room(len(in_flight), door.commands):
                     self.stalled |= Stall.BEHIND_WRITES
                     break
                 write = Write(self, xid)
                 in_flight.append(write)
                 door.commands.append(self.prefix + data[at + 8 : end])
                 door.waiters.append(write)
-                if op == -11 or length >= LARGE_COMMAND_BYTES or (op == 14 and not door.pipeline.admit_multi(length)):
+                if op == -11 or length >= LARGE_COMMAND_BYTES or (op == 14 and not pipeline.reserve_multi(length)):
                     self._stop_behind(write, op)
             elif op == 11:
                 # Also in front of unanswered writes: a ping's reply has no place in the order of the others.

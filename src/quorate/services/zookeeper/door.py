@@ -91,12 +91,12 @@ class ZooKeeperDoor:
         self.watches: Watches[Connection] = Watches()
         self.touches = touches.Touches()
         self.counters = Counters()
+        self.pipeline = Pipeline(group, self.counters, config.max_requests_in_flight)
         self.containers = ContainerRounds()
         self.commands: list[bytes] = []
         self.waiters: list[Waiter] = []
         """One for each of `commands`; both go to the group at the end of the turn."""
         self.large_writes = LargeWrites(group)
-        self.pipeline = Pipeline(config.max_requests_in_flight)
         self.resumable: list[Connection] = []
         """Connections that may parse on."""
         self.made_bytes = 0
@@ -299,17 +299,12 @@ class ZooKeeperDoor:
             return
         batch, self.commands = self.commands, []
         waiters, self.waiters = self.waiters, []
-        self._hand_over(batch, waiters)
+        self.pipeline.submit(batch, waiters)
         if self.group.congested():
             for waiter in waiters:
                 if isinstance(waiter, Write):
                     self._congested[waiter.connection] = None
                     waiter.connection.stall(Stall.CONGESTED)
-
-    def _hand_over(self, batch: Sequence[bytes], waiters: Sequence[Waiter], generation: int | None = None) -> None:
-        self.counters.submitted(len(batch), self.group.now_ms())
-        self.pipeline.submitted(len(batch))
-        self.group.submit(batch, waiters, generation)
 
     def _drop_later_writes(self) -> None:
         """A link may end in the poll that also brought the client's next write: done alone, that would leave a gap."""
@@ -342,7 +337,7 @@ class ZooKeeperDoor:
             if self.after_change:
                 self._read_on()
             return
-        self._count_answers(len(waiters))
+        self.pipeline.answered(len(waiters))
         pack = REPLY_HEAD.pack
         for (error, zxid, body, events), waiter in zip(results, waiters, strict=True):
             if events and not (unwatched and events[-1][0] < commands.SESSION_OPENED):
@@ -369,10 +364,6 @@ class ZooKeeperDoor:
         if self.after_change:
             self._read_on()
 
-    def _count_answers(self, count: int) -> None:
-        self.counters.answered(count, self.group.now_ms())
-        self.pipeline.answered(count)
-
     def _read_on(self) -> None:
         """Now, since the next command may change as much: else reads would wait as long as somebody sends such ones."""
         if self.store.tree.undo is None:
@@ -387,7 +378,7 @@ class ZooKeeperDoor:
             self._clock.remove(waiter.session)
 
     def refused(self, waiters: Sequence[Waiter], why: Refused) -> None:
-        self._count_answers(len(waiters))
+        self.pipeline.answered(len(waiters))
         code = REFUSED_CODES[why]
         closed: dict[Connection, None] = {}
         for waiter in waiters:
@@ -400,7 +391,7 @@ class ZooKeeperDoor:
         self._break_off(closed, f"{len(waiters)} requests cannot be served: {why.value}")
 
     def lost(self, waiters: Sequence[Waiter]) -> None:
-        self._count_answers(len(waiters))
+        self.pipeline.answered(len(waiters))
         closed: dict[Connection, None] = {}
         for waiter in waiters:
             if isinstance(waiter, Expiry):
@@ -616,13 +607,13 @@ class ZooKeeperDoor:
             assert self._led_generation is not None, "only a leader has a clock"
             self._submit()  # an attach that came before saves its session
             # The next leader's clock may prolong a session, so it must not be given these.
-            self._hand_over(expiries, waiters, self._led_generation)
+            self.pipeline.submit(expiries, waiters, self._led_generation)
 
     def _propose_deletions(self, now_ms: int) -> None:
         """Of containers that nobody needs any more.  One whose proposal is lost is found again in the next round."""
         spent = self.containers.find_spent(self.store, now_ms)
         if spent:
-            self._hand_over([commands.delete_container(path) for path in spent], [None] * len(spent))
+            self.pipeline.submit([commands.delete_container(path) for path in spent], [None] * len(spent))
 
     def expire(self, sessions: Iterable[int]) -> None:
         """As if these had not been heard from for their timeout.  Only where this node keeps their clock."""

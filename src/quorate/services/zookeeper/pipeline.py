@@ -7,7 +7,11 @@ Once the pipeline is full, each connection may have only a few writes in flight,
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from typing import Final
+
+from quorate.services.interface import Group, Waiter
+from quorate.services.zookeeper.counters import Counters
 
 MAX_OPERATIONS: Final = 2_048
 """Two full entries: one is applied while the next is replicated."""
@@ -19,9 +23,11 @@ OPERATION_BYTES: Final = 32
 class Pipeline:
     """Counts the operations of one door that are not answered."""
 
-    def __init__(self, max_in_flight: int) -> None:
-        self.least = min(IN_FLIGHT_WHEN_FULL, max_in_flight)
+    def __init__(self, group: Group, counters: Counters, max_in_flight: int) -> None:
+        self.min_in_flight = min(IN_FLIGHT_WHEN_FULL, max_in_flight)
         """A connection may always have so many writes in flight."""
+        self._group = group
+        self._counters = counters
         self._max_in_flight = max_in_flight
         self._operations = 0
         self._submitted = 0
@@ -30,11 +36,11 @@ class Pipeline:
         self._in_multis: deque[tuple[int, int]] = deque()
         """Per submission with multis: (the number of its last command, their operations)."""
 
-    def admit(self, in_flight: int, gathered: list[bytes]) -> bool:
-        """Whether a connection may add a write beyond `least`.  `gathered`: commands for the next submission."""
+    def has_room(self, in_flight: int, gathered: list[bytes]) -> bool:
+        """Whether a connection may go beyond `min_in_flight`.  `gathered`: commands for the next submission."""
         return in_flight < self._max_in_flight and self._operations + len(gathered) < MAX_OPERATIONS
 
-    def admit_multi(self, size_bytes: int) -> bool:
+    def reserve_multi(self, size_bytes: int) -> bool:
         """Count a multi for the next submission.  False if it has to wait."""
         if self._operations >= MAX_OPERATIONS:
             return False
@@ -42,16 +48,20 @@ class Pipeline:
         self._operations += size_bytes // OPERATION_BYTES
         return True
 
-    def submitted(self, count: int) -> None:
-        """So many commands go to the group."""
+    def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], generation: int | None = None) -> None:
+        """Count the commands, and give them to `Group.submit`."""
+        count = len(commands)
+        self._counters.submitted(count, self._group.now_ms())
         self._submitted += count
         self._operations += count
         if self._in_new_multis:
             self._in_multis.append((self._submitted, self._in_new_multis))
             self._in_new_multis = 0
+        self._group.submit(commands, waiters, generation)
 
     def answered(self, count: int) -> None:
         """So many commands were applied, refused or lost."""
+        self._counters.answered(count, self._group.now_ms())
         self._answered += count
         self._operations -= count
         while self._in_multis and self._in_multis[0][0] <= self._answered:
