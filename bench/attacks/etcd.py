@@ -141,6 +141,13 @@ def small_operations(target: Target) -> None:
     ask(target, TXN, repeat(request), at_a_time=64)
 
 
+def small_transactions(target: Target) -> None:
+    """Transactions of 128 puts of a few bytes each, 1,000 at a time."""
+    small = [pb.RequestOp(request_put=pb.PutRequest(key=b"%02x" % number)) for number in range(128)]
+    target.begin()
+    ask(target, TXN, repeat(pb.TxnRequest(success=small)), at_a_time=1_000)
+
+
 def compaction_of_a_hot_key(target: Target) -> None:
     """All versions but the last of a key that was written 200,000 times."""
     ask(target, PUT, repeat(pb.PutRequest(key=b"hot"), 200_000), at_a_time=1_000)
@@ -189,6 +196,7 @@ ATTACKS = (
     many_leases,
     nested_transactions,
     small_operations,
+    small_transactions,
     largest_puts,
     small_puts,
     compactions_under_reads,

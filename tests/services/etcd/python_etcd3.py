@@ -21,7 +21,8 @@ import xml.etree.ElementTree as ElementTree
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from quorate.node.config import Address, render_config
+from quorate.node.addresses import Address
+from quorate.node.config import render_config
 from tests.services.etcd.peer import Etcd, Peer, Quorate, environment
 
 ROOT = Path(__file__).parents[3]

@@ -30,7 +30,7 @@ class Log:
         self.store = store
         self.proposals = 0
 
-    def propose(self, command: bytes, waiter: Waiter, cost: int = 0) -> None:
+    def propose(self, command: bytes, waiter: Waiter, cost: object = None) -> None:
         raise AssertionError("it is the leader's, and nobody else's")
 
     def propose_as_leader(self, commands: Sequence[bytes], waiters: Sequence[Proposal], generation: int) -> None:

@@ -539,7 +539,7 @@ class AtOnce:
     def __init__(self, store: Store) -> None:
         self._store = store
 
-    def propose(self, command: bytes, waiter: Any, cost: int = 0) -> None:
+    def propose(self, command: bytes, waiter: Any, cost: object = None) -> None:
         [result] = apply_all(self._store, [command])
         waiter.reply(result.body)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from quorate.services.etcd import etcd_pb2 as pb
 from quorate.services.etcd.encoding import bytes_field, bytes_head, integer_field
@@ -19,6 +19,9 @@ from quorate.services.etcd.reading import answer_key, encode, read_range
 from quorate.services.etcd.versions import Version
 from quorate.services.etcd.views import View
 from quorate.services.steps import Steps, batches
+
+RESPONSE_COST: Final = 4
+"""Writing the response to one operation takes as long as reading so many keys (`pieces`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +145,7 @@ class _Writer:
             response = bytes_head(number, len(header) + body_bytes) + header
             parts[place] = bytes_head(3, len(response) + body_bytes) + response
             total_bytes += len(parts[place]) + body_bytes
-            yield 1
+            yield RESPONSE_COST
         return total_bytes
 
     def _read(self, step: Unread) -> Steps[int]:

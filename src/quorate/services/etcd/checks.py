@@ -45,8 +45,9 @@ def check_delete_range(request: DeleteRangeRequest) -> EtcdError | None:
 
 def check_txn(request: TxnRequest, max_ops: int) -> EtcdError | None:
     """Each request in it, how many there are, and that no key is changed twice."""
-    error = _Operations(max_ops * TOTAL_OPS_FACTOR).check(request, max_ops)
-    if error is not None:
+    operations = _Operations(max_ops * TOTAL_OPS_FACTOR)
+    error = operations.check(request, max_ops)
+    if error is not None or not operations.may_collide():
         return error
     for branch in (request.success, request.failure):
         try:
@@ -67,28 +68,40 @@ class _Operations:
 
     def __init__(self, left: int) -> None:
         self._left = left
+        self._puts = 0
+        self._put_keys: set[bytes] = set()
+        self._deletes = False
+
+    def may_collide(self) -> bool:
+        """False if surely no key is changed twice, whichever branches are taken."""
+        return self._puts > 0 and (self._deletes or self._puts > len(self._put_keys))
 
     def check(self, txn: TxnRequest, max_ops: int) -> EtcdError | None:
-        longest = max(len(txn.compare), len(txn.success), len(txn.failure))
-        self._left -= len(txn.compare) + len(txn.success) + len(txn.failure)
+        # Slices, because iterating over a field of protobuf ends with a costly IndexError.
+        compares, success, failure = txn.compare[:], txn.success[:], txn.failure[:]
+        longest = max(len(compares), len(success), len(failure))
+        self._left -= len(compares) + len(success) + len(failure)
         if longest > max_ops or self._left < 0:
             return EtcdError.TOO_MANY_OPS
-        if not all(compare.key for compare in txn.compare):
+        if compares and not all(compare.key for compare in compares):
             return EtcdError.EMPTY_KEY
-        for branch in (txn.success, txn.failure):
-            for op in branch:
-                error = self._check_op(op, max_ops - longest)
-                if error is not None:
-                    return error
+        for op in success + failure:
+            error = self._check_op(op, max_ops - longest)
+            if error is not None:
+                return error
         return None
 
     def _check_op(self, op: RequestOp, max_ops: int) -> EtcdError | None:
         kind = op.WhichOneof("request")
         if kind == "request_put":
-            return check_put(op.request_put)
+            put = op.request_put
+            self._puts += 1
+            self._put_keys.add(put.key)
+            return check_put(put)
         if kind == "request_range":
             return check_range(op.request_range)
         if kind == "request_delete_range":
+            self._deletes = True
             return check_delete_range(op.request_delete_range)
         if kind == "request_txn":
             return self.check(op.request_txn, max_ops)
@@ -113,11 +126,12 @@ def _changes(branch: Iterable[RequestOp]) -> tuple[set[bytes], _Intervals]:
     put: set[bytes] = set()
     for kind, op in operations:
         if kind == "request_txn":
-            put_then, deleted_then = _changes(op.request_txn.success)
-            put_else, deleted_else = _changes(op.request_txn.failure)
-            _add_new(put, put_then | put_else, deleted)
-            deleted.update(deleted_then)
-            deleted.update(deleted_else)
+            txn = op.request_txn
+            nested = [_changes(inner[:]) for inner in (txn.success, txn.failure) if inner]
+            if nested:
+                _add_new(put, nested[0][0] | nested[-1][0], deleted)
+            for _, more in nested:
+                deleted.update(more)
     keys = [op.request_put.key for kind, op in operations if kind == "request_put"]
     if len(own := set(keys)) < len(keys):
         raise _DuplicateKey

@@ -16,6 +16,7 @@ from typing import Protocol, TypeAlias
 from quorate.net.grpc.calls import Call
 from quorate.services.etcd.errors import EtcdError
 from quorate.services.etcd.results import Result
+from quorate.services.etcd.transactions import Cost
 
 
 class Proposal:
@@ -48,8 +49,8 @@ Waiter: TypeAlias = Call | Proposal
 
 
 class Proposer(Protocol):
-    def propose(self, command: bytes, waiter: Waiter, cost: int = 0) -> None:
-        """Replicate a command (`commands`) that was checked.  `cost`: see `transactions.estimate_cost`.
+    def propose(self, command: bytes, waiter: Waiter, cost: Cost | None = None) -> None:
+        """Replicate a command (`commands`) that was checked.  `cost`: of a transaction.
 
         A call may be failed from inside, where too much waits already or the command is too large.
         """

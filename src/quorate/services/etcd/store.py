@@ -42,6 +42,7 @@ from quorate.services.etcd.results import Result
 from quorate.services.etcd.snapshot import FORMAT_VERSION, Alarm, Head, Loaded, SnapshotLoader, SnapshotWriter
 from quorate.services.etcd.sweeping import Sweep
 from quorate.services.etcd.transactions import (
+    Cost,
     Plan,
     Planner,
     Run,
@@ -330,7 +331,7 @@ class Store:
         """
         return self._keyspace.sizes.total + more_bytes >= self.quota_bytes
 
-    def estimate_cost(self, request: pb.TxnRequest) -> int:
+    def estimate_cost(self, request: pb.TxnRequest) -> Cost:
         """See `transactions.estimate_cost`."""
         return estimate_cost(self._keyspace, request)
 

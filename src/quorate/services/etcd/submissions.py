@@ -14,7 +14,7 @@ that send requests as large as they are on the wire do not come to that: the gRP
 
 Calls that are under way together have no order.  So large commands, about a piece at a time, wait until all nodes have
 applied those before them (`Group.is_followed`), and others go before them: these wait for one such piece of each node
-at most, however many a client sends at once.  Small commands that cost much work wait in `costly` first.
+at most, however many a client sends at once.  Transactions that cost much work wait in `costly` first.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from quorate.consensus.replica import Leadership
 from quorate.net.grpc.calls import Call
 from quorate.services.etcd.auth.callers import Callers
 from quorate.services.etcd.auth.tokens import Ahead
-from quorate.services.etcd.costly import MAX_UNDER_WAY, Costly
+from quorate.services.etcd.costly import Costly
 from quorate.services.etcd.errors import EtcdError, Refusal
 from quorate.services.etcd.header import HeaderWriter
 from quorate.services.etcd.proposing import Proposal, Waiter
 from quorate.services.etcd.results import Result
-from quorate.services.etcd.transactions import FREE_COST
+from quorate.services.etcd.transactions import Cost
 from quorate.services.interface import LARGE_COMMAND_BYTES, Group, Refused
 
 PIECE_BYTES: Final = 512 << 10
@@ -56,10 +56,11 @@ REFUSED: Final[Mapping[Refused, EtcdError]] = MappingProxyType(
 class _Submitted:
     """Commands submitted in one turn."""
 
-    __slots__ = ("are_large", "deadline_ms", "left", "waiters")
+    __slots__ = ("deadline_ms", "held", "left", "waiters")
 
-    def __init__(self, waiters: Sequence[Waiter], deadline_ms: int, are_large: bool) -> None:
-        self.are_large = are_large
+    def __init__(self, waiters: Sequence[Waiter], deadline_ms: int, held: _Held | None) -> None:
+        self.held = held
+        """As they waited here, if they did."""
         self.waiters = waiters
         self.left = len(waiters)
         """How many of the last of them are still to come back; the group answers in the order of submission."""
@@ -119,11 +120,11 @@ class Submissions:
         self._held: deque[_Held] = deque()
         self._large: deque[_Held] = deque()
         """Pieces of large commands ..."""
-        self._awaits_large = False
-        """... of which one is under way."""
-        self._costly: Costly[_Held] = Costly(group.now_ms, _is_wanted)
-        self._costly_under_way: dict[int, Waiter] = {}
-        """By the waiter's id."""
+        self._large_under_way: dict[_Held, None] = {}
+        """... and those that went last, together."""
+        self._rated: Costly[_Held] = Costly(group.now_ms, _is_wanted)
+        self._unrated: Costly[_Held] = Costly(group.now_ms, _is_wanted)
+        """Transactions of many puts and reads.  They do not wait for the rate of the others."""
         self._under_way: deque[_Submitted] = deque()
         self._congested = False
         self._held_bytes = 0
@@ -134,7 +135,7 @@ class Submissions:
         self.failed = 0
         """Of them, those that got no result in time, or none at all."""
 
-    def propose(self, command: bytes, waiter: Waiter, cost: int = 0) -> None:
+    def propose(self, command: bytes, waiter: Waiter, cost: Cost | None = None) -> None:
         if self._accounts.enabled:
             signed = self._sign(command, waiter, cost)
             if signed is None:
@@ -153,21 +154,22 @@ class Submissions:
         if not self._commands:
             self._schedule()
         self.count += 1
-        if cost > FREE_COST:
+        if cost is not None and not cost.is_free:
             self._hold_costly(command, waiter, cost)
             return
         self._new_bytes += size_bytes
         self._commands.append(command)
         self._waiters.append(waiter)
 
-    def _hold_costly(self, command: bytes, waiter: Waiter, cost: int) -> None:
+    def _hold_costly(self, command: bytes, waiter: Waiter, cost: Cost) -> None:
         held = _Held([command], [waiter], self._group.now_ms() + self._timeout_ms)
-        if self._costly.add("" if isinstance(waiter, Proposal) else waiter.peer, held, cost):
+        queue = self._rated if cost.is_rated else self._unrated
+        if queue.add("" if isinstance(waiter, Proposal) else waiter.peer, held, cost):
             self._held_bytes += held.size_bytes
         else:
             _fail(waiter, EtcdError.TOO_MANY_REQUESTS)
 
-    def _sign(self, command: bytes, waiter: Waiter, cost: int) -> bytes | None:
+    def _sign(self, command: bytes, waiter: Waiter, cost: Cost | None) -> bytes | None:
         """The command with its user.  None: the waiter has failed, or comes again behind a barrier."""
         call = waiter.caller if isinstance(waiter, Proposal) else waiter
         if call is None:
@@ -180,7 +182,7 @@ class Submissions:
             self._group.barrier(lambda passed: self._propose_again(command, waiter, cost, call, passed))
         return None
 
-    def _propose_again(self, command: bytes, waiter: Waiter, cost: int, call: Call, passed: bool) -> None:
+    def _propose_again(self, command: bytes, waiter: Waiter, cost: Cost | None, call: Call, passed: bool) -> None:
         """This node has heard of all users that there were."""
         if not passed:
             _fail(waiter, EtcdError.LEADER_CHANGED)
@@ -216,37 +218,37 @@ class Submissions:
                 self._hold([pair for pair in pairs if len(pair[0]) < LARGE_COMMAND_BYTES], deadline_ms, self._held)
                 self._hold([pair for pair in pairs if len(pair[0]) >= LARGE_COMMAND_BYTES], deadline_ms, self._large)
         while self._held and not self._congested:
-            self._hand_over_held(self._held.popleft(), are_large=False)
-        if self._costly.count:
-            self._hand_over_costly()
-        while self._large and not (self._congested or self._awaits_large) and self._group.is_followed():
-            self._hand_over_held(self._large.popleft(), are_large=True)
+            self._hand_over_held(self._held.popleft())
+        if self._rated.count:
+            self._hand_over_costly(self._rated)
+        if self._unrated.count:
+            self._hand_over_costly(self._unrated)
+        while self._large and not (self._congested or self._large_under_way) and self._group.is_followed():
+            self._hand_over_large()
 
-    def _hand_over_costly(self) -> None:
-        while not self._congested and len(self._costly_under_way) < MAX_UNDER_WAY:
-            held = self._costly.take()
-            if held is None:
-                return
-            if not _is_wanted(held):
-                self._held_bytes -= held.size_bytes
-            elif len(held.commands[0]) >= LARGE_COMMAND_BYTES:
+    def _hand_over_costly(self, queue: Costly[_Held]) -> None:
+        while not self._congested and (held := queue.take()) is not None:
+            if held.size_bytes >= LARGE_COMMAND_BYTES + COMMAND_OVERHEAD_BYTES:
                 self._large.append(held)
             else:
-                self._costly_under_way[id(held.waiters[0])] = held.waiters[0]
-                self._hand_over_held(held, are_large=False)
+                self._hand_over_held(held)
 
-    def _costly_came_back(self, waiters: Sequence[Waiter]) -> None:
-        if self._costly_under_way:
-            for waiter in waiters:
-                self._costly_under_way.pop(id(waiter), None)
-            self._schedule()
+    def _hand_over_large(self) -> None:
+        """The first piece, and more while they fit into PIECE_BYTES together."""
+        room_bytes = max(PIECE_BYTES, self._large[0].size_bytes)
+        while self._large and self._large[0].size_bytes <= room_bytes:
+            held = self._large.popleft()
+            room_bytes -= held.size_bytes
+            self._large_under_way[held] = None
+            self._hand_over_held(held)
 
-    def _hand_over_held(self, held: _Held, are_large: bool) -> None:
+    def _hand_over_held(self, held: _Held) -> None:
         self._held_bytes -= held.size_bytes
         held.drop_over()
         if held.commands:
-            self._awaits_large |= are_large
-            self._hand_over(held.commands, held.waiters, held.deadline_ms, are_large=are_large)
+            self._hand_over(held.commands, held.waiters, held.deadline_ms, held=held)
+        else:
+            self._release(held)
 
     def _hand_over(
         self,
@@ -254,9 +256,9 @@ class Submissions:
         waiters: Sequence[Waiter],
         deadline_ms: int,
         generation: int | None = None,
-        are_large: bool = False,
+        held: _Held | None = None,
     ) -> None:
-        self._under_way.append(_Submitted(waiters, deadline_ms, are_large))
+        self._under_way.append(_Submitted(waiters, deadline_ms, held))
         self._group.submit(commands, waiters, generation)
         self._congested = self._group.congested()
 
@@ -275,8 +277,11 @@ class Submissions:
     def relieved(self) -> None:
         """The group takes commands again, or large ones."""
         self._congested = False
-        if self._held or self._large or self._costly.count:
+        if self._is_holding():
             self._schedule()
+
+    def _is_holding(self) -> bool:
+        return bool(self._held or self._large or self._rated.count or self._unrated.count)
 
     def stop(self) -> None:
         """The node stops: the group was not given these, and gets no more."""
@@ -284,7 +289,8 @@ class Submissions:
         waiters = [waiter for held in self._all_held() for waiter in held.waiters] + self._waiters
         self._held.clear()
         self._large.clear()
-        self._costly.clear()
+        self._rated.clear()
+        self._unrated.clear()
         self._commands, self._waiters = [], []
         self._new_bytes = self._held_bytes = 0
         for waiter in waiters:
@@ -305,7 +311,6 @@ class Submissions:
             else:
                 waiter.reply(write_header(result.revision) + result.body)
         self._came_back(len(waiters))
-        self._costly_came_back(waiters)
 
     def _came_back(self, count: int) -> None:
         under_way = self._under_way
@@ -316,12 +321,15 @@ class Submissions:
                 return
             count -= first.left
             under_way.popleft()
-            if first.are_large:
-                self._large_came_back()
+            if first.held is not None:
+                self._release(first.held)
 
-    def _large_came_back(self) -> None:
-        self._awaits_large = False
-        if self._large:
+    def _release(self, held: _Held) -> None:
+        """It is not under way any more: others may go."""
+        self._large_under_way.pop(held, None)
+        self._rated.release(held)
+        self._unrated.release(held)
+        if self._is_holding():
             self._schedule()
 
     def refused(self, waiters: Sequence[Waiter], why: Refused) -> None:
@@ -342,11 +350,10 @@ class Submissions:
         for submitted in self._under_way:
             left = [waiter for waiter in submitted.waiters[-submitted.left :] if id(waiter) not in gone]
             if left:
-                kept.append(_Submitted(left, submitted.deadline_ms, submitted.are_large))
-            elif submitted.are_large:
-                self._large_came_back()
+                kept.append(_Submitted(left, submitted.deadline_ms, submitted.held))
+            elif submitted.held is not None:
+                self._release(submitted.held)
         self._under_way = kept
-        self._costly_came_back(waiters)
         self.failed += len(waiters)
         for waiter in waiters:
             _fail(waiter, error)
@@ -364,11 +371,11 @@ class Submissions:
                 self.failed += len(held.waiters)
                 _time_out(held.waiters)
                 self._held_bytes -= held.drop_over()
-        if self._costly.count:
+        if self._rated.count:
             self._schedule()
 
     def _all_held(self) -> list[_Held]:
-        return [*self._held, *self._large, *self._costly.waiting()]
+        return [*self._held, *self._large, *self._rated.waiting(), *self._unrated.waiting()]
 
     def outstanding(self) -> int:
         held = sum(len(held.waiters) for held in self._all_held())

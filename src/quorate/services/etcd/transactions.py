@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from operator import attrgetter
 from types import MappingProxyType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from quorate.services.etcd import answers
 from quorate.services.etcd import etcd_pb2 as pb
@@ -33,9 +33,10 @@ ABSENT: Final = Version(b"", b"", 0, 0, 0, 0)
 
 COMPARED_AT_ONCE: Final = 32
 ITEM_COST: Final = 4
-"""A compare, a deletion or a nested transaction takes about as long as comparing so many versions."""
-FREE_COST: Final = 128
-"""A transaction up to this cost is not paced (`costly`).  A compare over a range always costs more."""
+"""A compare, a deletion, a put with `prev_kv` or a nested transaction takes as long as comparing so many versions."""
+FREE_VERSIONS: Final = 128
+FREE_OPERATIONS: Final = 32
+"""A transaction up to this `Cost` is not paced (`costly`).  A compare over a range always costs more."""
 _SMALLEST_PUT_BYTES: Final = 4
 """Of a put without a key, as an operation of a transaction."""
 FADED_FOR_ONE: Final = 5
@@ -115,24 +116,47 @@ def _branch_bytes(operations: Iterable[pb.RequestOp]) -> int:
     return total
 
 
-def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> int:
-    """Estimate the work that every replica would do now, in compared versions.
+class Cost(NamedTuple):
+    """An estimate of the work that every replica would do for a transaction.  It counts both branches."""
 
-    It counts both branches, and stops at about MAX_COMPARED.  Puts, reads and deleted keys do not count:
-    receiving them takes as long as applying them.
-    """
-    cost = ITEM_COST * len(request.compare)
-    for compare in request.compare:
-        if compare.range_end and cost < MAX_COMPARED:
-            keys = keyspace.live.count(compare.key, end_of(compare.range_end))
-            cost += FREE_COST + keys * (1 + (len(compare.value) >> 10))
-    for operation in (*request.success, *request.failure):
-        kind = operation.WhichOneof("request")
-        if kind == "request_delete_range":
-            cost += ITEM_COST * (4 if operation.request_delete_range.range_end else 1)
-        elif kind == "request_txn" and cost < MAX_COMPARED:
-            cost += ITEM_COST + estimate_cost(keyspace, operation.request_txn)
-    return cost
+    operations: int
+    """With compares, and with all that is nested."""
+    versions: int
+    """Work in compared versions, up to about MAX_COMPARED.  Other puts, reads and deleted keys do not count."""
+
+    @property
+    def is_rated(self) -> bool:
+        return self.versions > FREE_VERSIONS
+
+    @property
+    def is_free(self) -> bool:
+        return self.versions <= FREE_VERSIONS and self.operations <= FREE_OPERATIONS
+
+
+def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> Cost:
+    """What the transaction would cost if it were applied now."""
+    operations = versions = 0
+    left = [request]
+    while left:
+        txn = left.pop()
+        # Slices, because iterating over a field of protobuf ends with a costly IndexError.
+        for compare in txn.compare[:]:
+            operations += 1
+            versions += ITEM_COST
+            if compare.range_end and versions < MAX_COMPARED:
+                keys = keyspace.live.count(compare.key, end_of(compare.range_end))
+                versions += FREE_VERSIONS + keys * (1 + (len(compare.value) >> 10))
+        for operation in txn.success[:] + txn.failure[:]:
+            operations += 1
+            kind = operation.WhichOneof("request")
+            if kind == "request_put":
+                versions += ITEM_COST * operation.request_put.prev_kv
+            elif kind == "request_delete_range":
+                versions += ITEM_COST * (4 if operation.request_delete_range.range_end else 1)
+            elif kind == "request_txn":
+                versions += ITEM_COST
+                left.append(operation.request_txn)
+    return Cost(operations, versions)
 
 
 class Planner:
