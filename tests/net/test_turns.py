@@ -60,6 +60,7 @@ class Client:
 
     def abort(self) -> None:
         self.loop.served.append((self.name, -1))
+        self.loop.all_served.append((self.name, -1))
 
 
 def test_little_is_served_as_it_comes() -> None:
@@ -199,3 +200,20 @@ def test_connections_whose_clients_go_together_are_closed_a_few_at_a_time() -> N
         loop.turn()
         closed.append(sum(transport.is_closed for transport in crowd))
     assert closed == [CLOSED_AT_ONCE, 2 * CLOSED_AT_ONCE, len(crowd)]
+
+
+def test_who_has_held_much_for_longest_is_closed_when_too_much_waits() -> None:
+    loop = Loop()
+    loop.turns.held.most_bytes = 5 * LITTLE_BYTES
+    for _ in range(3):
+        served, gone = Client(loop, "served"), Client(loop, "gone")
+        for client in (served, gone):
+            client.bring(bytes(2 * LITTLE_BYTES))
+        loop.turns.forget(gone)
+        while loop.ready:
+            loop.turn()
+    assert all(size > 0 for _, size in loop.all_served), "what was served or forgotten counts no more"
+    loop.turn()
+    for name in "abc":
+        Client(loop, name).bring(bytes(2 * LITTLE_BYTES))
+    assert loop.served == [("a", -1)]

@@ -3,7 +3,8 @@
 What a connection brings is mostly little, and is acted upon at once.  What is more than a share, or comes when the
 turn's time is up, waits here, and is handed out in parts: a share of each connection in turn, as long as the time of
 that turn lasts.  So however much some connections bring, heartbeats of peers, answers and the little that others ask
-for come in between.  While much of a connection waits, its socket is not read.
+for come in between.  While much of a connection waits, its socket is not read.  If too much of all connections waits,
+the one that has held much for the longest time is closed.
 
 Connections of peers take no part: they are never put off.
 """
@@ -13,6 +14,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol
+
+from quorate.net.unsent import Unsent
 
 LITTLE_BYTES: Final = 8 << 10
 """More than the usual client has under way.  In so many bytes the smallest requests take some milliseconds."""
@@ -57,9 +60,10 @@ class Client(Protocol):
 class _Backlog:
     """What a client has brought."""
 
-    __slots__ = ("_at", "_data", "share_bytes")
+    __slots__ = ("_at", "_client", "_data", "share_bytes")
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, client: Client, data: bytes) -> None:
+        self._client = client
         self._data = data
         self._at = 0
         """What is before this was handed out."""
@@ -72,6 +76,14 @@ class _Backlog:
         """Seldom: its socket is not read."""
         self._data = self._data[self._at :] + data
         self._at = 0
+
+    def held_bytes(self) -> int:
+        """With what was handed out already."""
+        return len(self._data)
+
+    def fall_behind(self) -> None:
+        """`quorate.net.unsent.Reader`.  The backlog waits on until `Turns.forget`."""
+        self._client.abort()
 
     def take_share(self) -> bytes:
         start, self._at = self._at, min(self._at + self.share_bytes, len(self._data))
@@ -98,6 +110,8 @@ class Turns:
         """Who has come for the first time then."""
         self._heavy: dict[Client, _Backlog] = {}
         """Who brought more.  They do not delay the others."""
+        self.held = Unsent()
+        """The backlogs that are more than little."""
         self._has_begun = False
         """The time that is running began in this turn."""
         self._serves_others = False
@@ -129,7 +143,9 @@ class Turns:
     def forget(self, client: Client) -> None:
         """It is closed."""
         for waiting in (self._late, self._new, self._heavy):
-            waiting.pop(client, None)
+            backlog = waiting.pop(client, None)
+            if backlog is not None:
+                self.held.note(backlog, 0)
 
     def close_soon(self, transport: Transport) -> bool:
         """Its client has gone.  For `eof_received` to return: who is still open is not closed at once."""
@@ -148,9 +164,10 @@ class Turns:
         if client.waits:
             waiting = next(waiting for waiting in (self._late, self._new, self._heavy) if client in waiting)
             backlog = waiting.pop(client)
+            self.held.note(backlog, 0)
             backlog.add(data)
         else:
-            backlog = _Backlog(data)
+            backlog = _Backlog(client, data)
             client.waits = True
         if is_new:
             self._new[client] = backlog
@@ -161,6 +178,8 @@ class Turns:
         else:
             self._heavy[client] = backlog
             client.adjust_reading()
+        if len(backlog) > LITTLE_BYTES:
+            self.held.note(backlog, backlog.held_bytes())
 
     def _schedule(self) -> None:
         if not self._is_due:
@@ -187,6 +206,8 @@ class Turns:
             client.waits = len(backlog) > 0
             if client.waits:
                 waiting[client] = backlog
+            elif backlog.held_bytes() > LITTLE_BYTES:
+                self.held.note(backlog, 0)
             try:
                 client.serve(share)
             except BaseException:

@@ -14,6 +14,7 @@ from functools import partial
 
 from quorate.formats import UnknownFormat
 from quorate.logs import set_up_logging
+from quorate.node.collector import keep_generations_small, tune_collector
 from quorate.node.config import SERVICE_GROUPS, NodeConfig
 from quorate.node.descriptors import fit_connections
 from quorate.node.environment import Environment
@@ -47,9 +48,7 @@ def run_node(config: NodeConfig) -> int:
     """Run a node until SIGTERM, SIGINT or a failure; returns an exit code.  Blocks."""
     set_up_logging(config.log, config.node)
     config = fit_connections(config)
-    # Each full collection of a store of a million nodes would stop the loop for a good part of a second.
-    # Nothing on the hot path makes reference cycles, so the young generations are collected and the old one is not.
-    gc.set_threshold(50_000, 20, 1_000_000)
+    tune_collector()
     # The interpreter's 5 ms would starve the thread that syncs a slow disk (docs/performance.md, "How to sync").
     sys.setswitchinterval(0.0005)
     try:
@@ -83,12 +82,14 @@ async def _run(config: NodeConfig) -> int:
     except OSError as error:
         _log.error("the data folder %s cannot be used: %s", config.data, error)
         return EXIT_WRONG_CONFIGURATION
+    collecting = asyncio.create_task(keep_generations_small())
     try:
         if problems := listener_problems(config):
             _log.error("cannot start: %s", "; ".join(problems))
             return EXIT_FAILED
         return await run_on(config, disk, stopping, reload)
     finally:
+        collecting.cancel()
         disk.close()
 
 
