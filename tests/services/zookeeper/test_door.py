@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import struct
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 import pytest
@@ -15,7 +15,7 @@ from quorate.services.interface import Refused
 from quorate.services.zookeeper import connection as door_connection
 from quorate.services.zookeeper.errors import ErrorCode
 from quorate.services.zookeeper.jute import NULL, Reader, pack_buffer
-from quorate.services.zookeeper.pipeline import MAX_OPERATIONS
+from quorate.services.zookeeper.pipeline import MAX_OPERATIONS, Pipeline
 from quorate.services.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
@@ -526,6 +526,29 @@ def test_few_large_writes_are_under_way_together_and_small_ones_go_before_the_ot
             await asyncio.sleep(0.1)
             assert cluster.nodes[1].store.tree.get(b"/gone") is None
 
+    on_simulated_loop(work)
+
+
+def test_a_large_write_does_not_join_others_that_would_be_too_much_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            clients = [await Raw.open(cluster.endpoints[0]) for _ in range(3)]
+            cluster.hold()
+            for number, size_bytes in enumerate((100_000, 400_000, 900_000)):
+                clients[number].send_create(1, b"/%d" % number, bytes(size_bytes))
+                await asyncio.sleep(0.1)
+            cluster.release()
+            assert [(await raw.reply())[2] for raw in clients] == [0, 0, 0]
+            assert max(sum(map(len, commands)) for commands in submitted) < 1_000_000
+
+    submitted: list[Sequence[bytes]] = []
+    submit = Pipeline.submit
+
+    def note(pipeline: Pipeline, commands: Sequence[bytes], *more: Any) -> None:
+        submitted.append(commands)
+        submit(pipeline, commands, *more)
+
+    monkeypatch.setattr(Pipeline, "submit", note)
     on_simulated_loop(work)
 
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from quorate.services.zookeeper.waiters import Waiter
 
 TOGETHER_BYTES: Final = 512 << 10
-"""Once so many bytes go together, the next write waits until all nodes have applied them."""
+"""At most so many bytes go together, or one larger write.  The next waits until all nodes have applied them."""
 MULTI_WEIGHT: Final = 8
 """Small multis wait here while the `pipeline` is full.  Each of their bytes counts so many times."""
 
@@ -43,13 +43,16 @@ class LargeWrites:
             return
         self._under_way.clear()
         size_bytes = 0
-        while self._waiting and size_bytes < TOGETHER_BYTES:
-            command, write = self._waiting.popleft()
+        while self._waiting:
+            command, write = self._waiting[0]
             if _is_awaited(write):
+                size_bytes += len(command) * (1 if len(command) >= LARGE_COMMAND_BYTES else MULTI_WEIGHT)
+                if self._under_way and size_bytes > TOGETHER_BYTES:
+                    return
                 commands.append(command)
                 waiters.append(write)
                 self._under_way.append(write)
-                size_bytes += len(command) * (1 if len(command) >= LARGE_COMMAND_BYTES else MULTI_WEIGHT)
+            self._waiting.popleft()
 
     def drop(self, connections: Container[Connection]) -> None:
         """An earlier write of theirs was lost."""
