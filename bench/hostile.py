@@ -77,7 +77,7 @@ class Limits(msgspec.Struct, frozen=True):
     other_ms: float = 100.0
     loop_ms: float = 100.0
     memory_mib: float = 768.0
-    """What a node's limits of unread answers and of watches come to."""
+    """What a node's limits of unread answers and of watches come to.  What clients have stored has its own quota."""
 
 
 LIMITS = Limits()
@@ -92,6 +92,8 @@ class Outcome(msgspec.Struct):
     loops_ms: list[float | None]
     """None: the node did not answer any more."""
     memory_mib: list[float]
+    stored_mib: float
+    """By how much the store grew."""
     cpu_s: list[float]
     attacker_cpu_s: float
     answers: dict[str, int]
@@ -112,7 +114,7 @@ class Outcome(msgspec.Struct):
             "loop stopped": max(stop or 0.0 for stop in self.loops_ms) > LIMITS.loop_ms,
             "wait at the attacked": max(self.attacked.waits_ms) > LIMITS.attacked_ms,
             "wait at another": max(self.other.waits_ms) > LIMITS.other_ms,
-            "memory": max(self.memory_mib) > LIMITS.memory_mib,
+            "memory": max(self.memory_mib) > LIMITS.memory_mib + self.stored_mib,
         }
         for where, record in (("the attacked", self.attacked), ("another", self.other)):
             for name, count in record.failures.items():
@@ -198,6 +200,10 @@ def wait_until_led(endpoints: Sequence[str], meters: Sequence[Meter]) -> list[No
     raise BenchmarkError(f"not all groups are led after {SILENT_S:g} s")
 
 
+def stored_bytes(samples: Sequence[NodeSample | None]) -> int:
+    return max((sample.stored_bytes for sample in samples if sample), default=0)
+
+
 def handovers(before: Sequence[NodeSample | None], after: Sequence[NodeSample | None]) -> int:
     """Leaderships that were handed over in order, to a node that runs better."""
     pairs = zip(before, after, strict=True)
@@ -257,6 +263,7 @@ def measure(attack: Attack, nodes: QuorateNodes, role: str, seconds: float) -> O
         **records,
         loops_ms=[None if node is None else node.longest_stop_ms for node in after],
         memory_mib=[meter.memory_mib for meter in meters],
+        stored_mib=max(0, stored_bytes(after) - stored_bytes(before)) / (1 << 20),
         cpu_s=[meter.cpu_s for meter in meters],
         attacker_cpu_s=attacker_cpu_s,
         answers=msgspec.json.decode(answers, type=dict[str, int]) if answers else {},

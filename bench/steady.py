@@ -77,6 +77,8 @@ class NodeSample(msgspec.Struct, frozen=True):
     slow_syncs: int
     handovers: dict[str, int]
     """Reason -> how many."""
+    stored_bytes: int
+    """Keys with their history, and the data of znodes."""
 
 
 class Round(msgspec.Struct, frozen=True):
@@ -142,6 +144,9 @@ def sample_of(status: Mapping[str, Any], page: str, longest_stop_ms: float) -> N
         longest_stop_ms=longest_stop_ms,
         slow_syncs=counts[("quorate_slow_syncs_total",)],
         handovers={key[1]: count for key, count in counts.items() if key[0] == "quorate_handovers_total"},
+        stored_bytes=sum(
+            group["store"].get(name, 0) for group in status["groups"] for name in ("size_bytes", "data_bytes")
+        ),
     )
 
 

@@ -12,7 +12,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
-from quorate.node.config import Address, NodeConfig
+from quorate.node.addresses import Address
+from quorate.node.config import NodeConfig
 
 FILE = """
 cluster = "lab"

@@ -18,7 +18,7 @@ from quorate.cli.here import DATA, endpoints_here
 from quorate.cli.local_cluster import node_config
 from quorate.cli.main import main
 from quorate.cli.ports import BasePorts
-from quorate.node.config import parse_address
+from quorate.node.addresses import parse_address
 from tests.cli.fake_nodes import cluster, http, listener, status_of, with_etcd
 
 

@@ -30,7 +30,8 @@ from quorate.cli.main import main
 from quorate.cli.ports import BasePorts, check_ports
 from quorate.cli.up import what_to_try
 from quorate.logs import LogConfig
-from quorate.node.config import Address, load_config
+from quorate.node.addresses import Address
+from quorate.node.config import load_config
 from quorate.node.protection import AdminConfig
 from tests.cli.fake_nodes import status_of
 from tests.processes.cluster import eventually

@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quorate.node.addresses import Address, parse_address
 from quorate.node.config import (
     SERVICE_GROUPS,
-    Address,
     ConfigError,
     EtcdConfig,
     LimitsConfig,
@@ -25,7 +25,6 @@ from quorate.node.config import (
     TlsConfig,
     load_config,
     make_config,
-    parse_address,
     render_config,
 )
 from quorate.node.objects_settings import ObjectsConfig

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate.node.config import Address, LimitsConfig, ListenConfig, NodeConfig
+from quorate.node.addresses import Address
+from quorate.node.config import LimitsConfig, ListenConfig, NodeConfig
 from quorate.node.descriptors import connections_within, fit_connections
 from quorate.node.protection import TlsConfig
 

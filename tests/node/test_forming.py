@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from quorate.consensus.protocols import PROTOCOLS
-from quorate.node.config import Address, ListenConfig, NodeConfig
+from quorate.node.addresses import Address
+from quorate.node.config import ListenConfig, NodeConfig
 from quorate.node.roster import ALONE_MS, TRY_ANOTHER_MS, Roster, Standing
 from quorate.services.cluster.commands import Add, Form, Member, Promote
 from quorate.services.cluster.store import ClusterStore

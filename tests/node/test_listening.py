@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from quorate.node import process
-from quorate.node.config import Address, ListenConfig, NodeConfig
+from quorate.node.addresses import Address
+from quorate.node.config import ListenConfig, NodeConfig
 from quorate.node.listening import address_problem, listener_problems
 
 HOST = "127.0.0.1"

@@ -18,7 +18,8 @@ from quorate.consensus.base_replica import BaseReplica
 from quorate.consensus.records import SaveState
 from quorate.formats import NEWEST
 from quorate.node import process
-from quorate.node.config import SERVICE_GROUPS, Address, ListenConfig, NodeConfig, StorageConfig, TlsConfig
+from quorate.node.addresses import Address
+from quorate.node.config import SERVICE_GROUPS, ListenConfig, NodeConfig, StorageConfig, TlsConfig
 from quorate.node.process import EXIT_DAMAGED_DATA, EXIT_FAILED, EXIT_OK, EXIT_WRONG_CONFIGURATION
 from quorate.node.roster import ALONE_MS
 from quorate.node.tls_files import open_tls

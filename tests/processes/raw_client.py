@@ -9,7 +9,7 @@ import socket
 import struct
 from typing import Self
 
-from quorate.node.config import Address
+from quorate.node.addresses import Address
 
 CREATE, GET_DATA = 1, 4
 EPHEMERAL = 1

@@ -16,7 +16,7 @@ import pytest
 
 from quorate.net.frames import FrameEncoder
 from quorate.net.handshake import WIRE_VERSION, Hello, Purpose, Unwelcome
-from quorate.node.config import Address
+from quorate.node.addresses import Address
 from tests.processes.cluster import READY_S, Cluster, Node, eventually, pause, running
 from tests.processes.conftest import MakeCluster
 from tests.processes.raw_client import (

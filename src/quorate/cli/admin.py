@@ -18,7 +18,7 @@ import h11
 import msgspec
 
 from quorate.cli.access import Access
-from quorate.node.config import WILDCARD_HOSTS, Address, parse_address
+from quorate.node.addresses import WILDCARD_HOSTS, Address, parse_address
 from quorate.node.protection import is_loopback
 from quorate.services.etcd.options import ADMIN_METHOD
 

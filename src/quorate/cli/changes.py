@@ -25,7 +25,7 @@ from quorate.cli.cluster_view import admin_of
 from quorate.cli.endpoints import command_line, find_node
 from quorate.cli.errors import CommandError, Interrupted, OutcomeUnknown
 from quorate.cli.progress import ProgressLine
-from quorate.node.config import Address
+from quorate.node.addresses import Address
 
 DECISION_TIMEOUT_S = 30.0
 """For one answer: the node itself gives up sooner and says so."""

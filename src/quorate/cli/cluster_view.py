@@ -19,7 +19,7 @@ from quorate.cli.admin import (
     find_admin,
     reachable,
 )
-from quorate.node.config import Address, parse_address
+from quorate.node.addresses import Address, parse_address
 from quorate.node.protocols import quorum_sizes
 from quorate.quorums import AtLeast, Flexible, Joint, Majority, Quorum
 

@@ -29,7 +29,8 @@ from quorate.comparison.profiles import variant_of
 from quorate.comparison.stage import get, put
 from quorate.net.grpc.client import Channel, NotSentError
 from quorate.net.grpc.status import GrpcError
-from quorate.node.config import Address, make_config
+from quorate.node.addresses import Address
+from quorate.node.config import make_config
 
 NODES: Final = 3
 HOST: Final = "127.0.0.1"

@@ -11,8 +11,8 @@ import click
 
 from quorate.cli.admin import Endpoints
 from quorate.cli.endpoints import endpoint_option, find_node
+from quorate.node.addresses import Address
 from quorate.node.badges import LINK_S, make_link
-from quorate.node.config import Address
 
 EPILOG = f"""\b
 Examples:

@@ -13,7 +13,7 @@ from quorate.cli.admin import Endpoints, NoAnswer, NodeStatus, NotAllowed
 from quorate.cli.cluster_view import first_answer
 from quorate.cli.errors import CommandError
 from quorate.cli.here import DATA, endpoints_here
-from quorate.node.config import Address, parse_address
+from quorate.node.addresses import Address, parse_address
 
 DEFAULT_ENDPOINTS = tuple(f"127.0.0.1:{port}" for port in (4181, 4182, 4183))
 """The admin listeners of `quorate up`, so that the answer does not hang on node 0 being alive."""

@@ -15,7 +15,7 @@ from quorate.cli.cluster_view import Agreement, ClusterView, admins_of, heading_
 from quorate.cli.endpoints import command_line, endpoint_option, no_node_answers
 from quorate.cli.errors import EXIT_FAILURE, CommandError
 from quorate.cli.tables import render_table
-from quorate.node.config import Address, parse_address
+from quorate.node.addresses import Address, parse_address
 
 DEFAULT_TIMEOUT_S = 10.0
 POLL_S = 0.02

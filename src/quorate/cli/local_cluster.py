@@ -32,7 +32,8 @@ from quorate.cli.here import DATA, OBSERVERS, OPERATORS, tokens_in
 from quorate.cli.ports import BasePorts
 from quorate.cli.supervisor import NodeCommand, Supervisor
 from quorate.cli.tables import render_table
-from quorate.node.config import Address, ConfigError, NodeConfig, SettingValue, make_config
+from quorate.node.addresses import Address
+from quorate.node.config import ConfigError, NodeConfig, SettingValue, make_config
 
 LEADER_PATIENCE_S = 30.0
 """After this long without a leader, say where to look, and go on waiting."""

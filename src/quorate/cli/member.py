@@ -14,7 +14,7 @@ from quorate.cli.cluster_view import CLUSTER_GROUP, ClusterView, view_cluster
 from quorate.cli.endpoints import command_line, endpoint_option, no_node_answers
 from quorate.cli.errors import CommandError, Interrupted
 from quorate.cli.tables import render_table
-from quorate.node.config import Address, parse_address, why_unreachable
+from quorate.node.addresses import Address, parse_address, why_unreachable
 
 DEFAULT_TIMEOUT_S = 60.0
 

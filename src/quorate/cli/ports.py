@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from quorate.cli.errors import CommandError
-from quorate.node.config import Address
+from quorate.node.addresses import Address
 from quorate.node.listening import address_problem
 
 HOST = "127.0.0.1"

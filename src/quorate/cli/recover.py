@@ -14,7 +14,8 @@ from quorate.cli.errors import CommandError, WrongConfiguration
 from quorate.cli.member import NODE, peer_address
 from quorate.cli.snapshot import as_text, finished, new_node, restored, verified, what_next
 from quorate.cli.tables import render_table
-from quorate.node.config import SERVICE_GROUPS, Address, ConfigError, load_config
+from quorate.node.addresses import Address
+from quorate.node.config import SERVICE_GROUPS, ConfigError, load_config
 from quorate.storage.system import left_to_owner
 
 if TYPE_CHECKING:

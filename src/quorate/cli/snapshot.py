@@ -21,7 +21,7 @@ from quorate.cli.etcd_file import is_etcd_file, load_etcd_file
 from quorate.cli.member import NODE, peer_address
 from quorate.cli.progress import ProgressLine
 from quorate.cli.tables import render_table, show_bytes
-from quorate.node.config import Address
+from quorate.node.addresses import Address
 from quorate.storage.moves import REASON_NAME
 from quorate.storage.system import left_to_owner, sync_folder
 

@@ -16,14 +16,8 @@ from quorate.cli.here import DATA, OBSERVERS
 from quorate.cli.local_cluster import node_config, run_cluster, this_command, token_option
 from quorate.cli.node import parse_settings
 from quorate.cli.ports import BasePorts, check_ports
-from quorate.node.config import (
-    DEFAULT_SERVICES,
-    MAX_MEMBERS,
-    Address,
-    NodeConfig,
-    SettingValue,
-    parse_services,
-)
+from quorate.node.addresses import Address
+from quorate.node.config import DEFAULT_SERVICES, MAX_MEMBERS, NodeConfig, SettingValue, parse_services
 from quorate.node.protocols import PROTOCOL_NAMES, protocol_text, protocols_of
 
 DEFAULT_NODES = 3

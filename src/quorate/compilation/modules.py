@@ -47,7 +47,7 @@ GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "quorate_objects": (
             *_in("objects", "pipe"),
             *_in("services", "sorted_keys"),
-            *_in("services.objects", "ahead asking deadlines ids lines looks table works"),
+            *_in("services.objects", "ahead asking deadlines ids lines looks quota table works"),
         ),
     }
 )

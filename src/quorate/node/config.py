@@ -22,9 +22,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from quorate.logs import LogConfig
+from quorate.node.addresses import WILDCARD_HOSTS, Address, parse_address, why_unreachable
 from quorate.node.logs import read_log, render_log
 from quorate.node.objects_settings import ObjectsConfig, read_objects, render_objects
 from quorate.node.protection import (
@@ -57,9 +58,6 @@ DEFAULT_SERVICES = ("zookeeper", "etcd")
 MAX_MEMBERS = 9
 """A write waits for a majority, so more members than this make a cluster slower and hardly safer."""
 
-WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
-"""Hosts that a listener may have and that nobody can connect to."""
-
 
 class ConfigError(Exception):
     """One or more settings are wrong.  Each problem names the setting, what came and what is allowed."""
@@ -75,46 +73,10 @@ class ConfigError(Exception):
         super().__init__(message)
 
 
-class Address(NamedTuple):
-    """Where something listens.  As text `host:port`, an IPv6 host in brackets; nothing for `NO_ADDRESS`."""
-
-    host: str
-    port: int
-
-    def __str__(self) -> str:
-        if self == NO_ADDRESS:
-            return ""
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
-
-
-NO_ADDRESS = Address("", 0)
-"""Of a listener that there is none of."""
-
 DEFAULT_ADMIN = Address("127.0.0.1", 4181)
 DEFAULT_ZOOKEEPER = Address("127.0.0.1", 2181)
 DEFAULT_ETCD = Address("127.0.0.1", 2379)
 DEFAULT_OBJECTS = Address("127.0.0.1", 8000)
-
-
-def parse_address(text: str) -> Address:
-    """Parse `host:port` or `[ipv6]:port`.  Raises ValueError that says what is allowed."""
-    expected = f'{json.dumps(text)}: must be "host:port" with a port from 1 to 65535'
-    match = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+)):([0-9]{1,5})", text, re.ASCII)
-    if match is None:
-        raise ValueError(f'{expected} (an IPv6 host in brackets; "0.0.0.0:port" to listen on every interface)')
-    port = int(match[3])
-    if not 1 <= port <= 65535:
-        raise ValueError(expected)
-    return Address(match[1] or match[2], port)
-
-
-def why_unreachable(address: Address) -> str | None:
-    """Why no other node can ever connect to this address; None where one may."""
-    if address.host in WILDCARD_HOSTS:
-        return "must be an address that the other nodes can connect to"
-    if not all(1 <= len(label) <= 63 for label in address.host.removesuffix(".").split(".")):
-        return "there can be no host of this name: between two dots stand from 1 to 63 characters"
-    return None
 
 
 def _number(default: int, low: int, high: int) -> Any:
@@ -166,6 +128,8 @@ class LimitsConfig:
     """Unanswered requests of one connection before the node stops reading from it."""
     max_unread_bytes: int = _number(4 << 20, 64 << 10, 1 << 30)
     """Further unsent replies that a client which has stopped reading may gather before the node closes it."""
+    quota_bytes: int = _number(2 << 30, 1 << 20, 1 << 40)
+    """Znodes take at most this, and so do objects; then only deletions are done.  Keys have `etcd.quota_bytes`."""
     max_bytes_in_flight: int = _number(16 << 20, 64 << 10, 128 << 20)
     """Log entries sent to one peer and not yet acknowledged by it."""
     max_message_bytes: int = _number(1 << 20, 4 << 10, 64 << 20)

@@ -10,7 +10,7 @@ from quorate.consensus.replica import NodeId
 from quorate.net.handshake import HandshakeRefused
 from quorate.net.principal import Principal
 from quorate.net.probe import probe
-from quorate.node.config import parse_address
+from quorate.node.addresses import parse_address
 from quorate.node.gate import Gate
 from quorate.node.group import ReplicatedGroup
 from quorate.node.operations import PROBE_TIMEOUT_S, CannotChange, has_everything

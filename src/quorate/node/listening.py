@@ -6,7 +6,8 @@ import errno
 import socket
 from typing import Any, Final
 
-from quorate.node.config import NO_ADDRESS, Address, NodeConfig
+from quorate.node.addresses import NO_ADDRESS, Address
+from quorate.node.config import NodeConfig
 
 _IN_USE: Final = "is in use by another program"
 

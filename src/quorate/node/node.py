@@ -34,8 +34,9 @@ from quorate.net.listener import PeerListener
 from quorate.net.secret import Secret
 from quorate.net.transfer import TransferReceiver
 from quorate.net.turns import Turns
+from quorate.node.addresses import NO_ADDRESS, Address
 from quorate.node.admin import AdminListener, AdminPages, Kept, observing_pages
-from quorate.node.config import NO_ADDRESS, Address, NodeConfig
+from quorate.node.config import NodeConfig
 from quorate.node.console import Console
 from quorate.node.data_folder import OpenFolder, give_up, open_folder
 from quorate.node.door_requests import DoorRequests
@@ -268,6 +269,7 @@ class Node:
             max_connections=config.limits.max_connections,
             max_requests_in_flight=config.limits.max_requests_in_flight,
             max_unread_bytes=config.limits.max_unread_bytes,
+            quota_bytes=config.limits.quota_bytes,
             margin_ms=2 * config.timing.election_timeout_ms,
             cluster_id=self._identity.cluster_id,
             cluster=DoorRequests(self, hosted.service.name, self._guards.gate),

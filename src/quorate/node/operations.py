@@ -25,8 +25,8 @@ from quorate import __version__
 from quorate.net.handshake import HandshakeRefused, LocalIdentity, Portrait
 from quorate.net.http1.messages import Answer, BadRequest, Stream, json_answer
 from quorate.net.probe import probe
+from quorate.node.addresses import parse_address, why_unreachable
 from quorate.node.admin import Body, Handler, Route
-from quorate.node.config import parse_address, why_unreachable
 from quorate.node.group import ReplicatedGroup
 from quorate.node.protocols import why_members_stay
 from quorate.node.snapshotting import SnapshotFailed

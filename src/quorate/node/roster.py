@@ -28,7 +28,8 @@ from quorate import formats
 from quorate.consensus.membership import NO_CONFIGURATION, Configuration
 from quorate.consensus.replica import NodeId
 from quorate.net.handshake import HandshakeRefused, LocalIdentity, PeerIdentity, RefusalCode
-from quorate.node.config import NO_ADDRESS, Address, NodeConfig, parse_address
+from quorate.node.addresses import NO_ADDRESS, Address, parse_address
+from quorate.node.config import NodeConfig
 from quorate.node.protocols import why_members_stay
 from quorate.services.cluster.addresses import normalise
 from quorate.services.cluster.store import ClusterStore

@@ -413,6 +413,8 @@ class DoorConfig:
 
     Beside what it asked for before that: a reply larger than this reaches a client that reads it.
     """
+    quota_bytes: int = 2 << 30
+    """While the store takes so much, the door refuses writes that would make it larger."""
     cluster_id: str = ""
     """The same on every node of the cluster, and of no other one."""
     cluster: Cluster | None = None

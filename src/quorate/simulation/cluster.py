@@ -14,7 +14,8 @@ from random import Random
 
 from quorate.consensus.protocols import PROTOCOLS
 from quorate.consensus.replica import ConsensusProtocol
-from quorate.node.config import Address, LimitsConfig, ListenConfig, NodeConfig, StorageConfig
+from quorate.node.addresses import Address
+from quorate.node.config import LimitsConfig, ListenConfig, NodeConfig, StorageConfig
 from quorate.node.environment import ApplyPace, Environment
 from quorate.node.group import ReplicatedGroup
 from quorate.node.node import HostedService, Node

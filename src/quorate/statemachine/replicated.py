@@ -24,18 +24,15 @@ from quorate.errors import (
     StateMachineFailed,
 )
 from quorate.formats import UnknownFormat
+from quorate.node.addresses import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address
 from quorate.node.config import (
     MAX_MEMBERS,
-    NO_ADDRESS,
-    WILDCARD_HOSTS,
-    Address,
     LimitsConfig,
     ListenConfig,
     NodeConfig,
     StorageConfig,
     TimingConfig,
     TlsConfig,
-    parse_address,
 )
 from quorate.node.environment import Environment
 from quorate.node.guards import Guards

@@ -13,7 +13,8 @@ from typing import Any, Final, Self
 
 from quorate.errors import CannotStart, NodeStopped
 from quorate.formats import UnknownFormat
-from quorate.node.config import NO_ADDRESS, SERVICE_GROUPS, Address, ListenConfig, NodeConfig, StorageConfig
+from quorate.node.addresses import NO_ADDRESS, Address
+from quorate.node.config import SERVICE_GROUPS, ListenConfig, NodeConfig, StorageConfig
 from quorate.node.environment import Environment
 from quorate.node.group import ReplicatedGroup
 from quorate.node.node import HostedService, Node

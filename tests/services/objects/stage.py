@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Coroutine
+from dataclasses import replace
 from itertools import count
 from random import Random
 from typing import Any, TypeVar
@@ -67,7 +68,7 @@ class NoFront:
 class Cluster:
     """Three nodes, and calls to their doors."""
 
-    def __init__(self, seed: int = 0) -> None:
+    def __init__(self, seed: int = 0, quota_bytes: int = 2 << 30) -> None:
         self.requests: list[Send] = []
         self.statuses: list[int | None] = [503, 200]
         self._rolls = count(1000, 1000)
@@ -75,6 +76,12 @@ class Cluster:
         code = Code(self.methods, {"move": move, "roll": self._roll}, self._outside)
         self.pace = Pace()
         service = make_service(lambda: InlineWorker(code, Random(seed), self.pace), NoFront)
+        create_door = service.create_door
+
+        def with_quota(store: Any, group: Any, config: DoorConfig) -> Any:
+            return create_door(store, group, replace(config, quota_bytes=quota_bytes))
+
+        service = replace(service, create_door=with_quota)
         self.simulation = Simulation(seed)
         self.nodes = SimulatedCluster(self.simulation, ClusterSettings(3, service))
         for node in range(3):

@@ -8,6 +8,7 @@ door            what callers on this node ask for
 asking, notes   each call goes to the leader, and its answer comes back
 lines           at the leader, the calls of one object run one on top of the other
 runs            transactions, on the node that was asked
+quota           which commits are refused while the store is full
 tasks           what objects asked for at a time to come
 works           what the worker is asked for, which runs the user's code
 """

@@ -27,6 +27,7 @@ from quorate.services.objects.lines import Asked, Lines
 from quorate.services.objects.looks import LOOK_AGAIN_S, Looks
 from quorate.services.objects.notes import Ask, Post
 from quorate.services.objects.outcome import Outcome, outcome_of
+from quorate.services.objects.quota import Quota
 from quorate.services.objects.runs import Runs
 from quorate.services.objects.showcase import ObjectsShowcase
 from quorate.services.objects.store import Result, Store
@@ -83,11 +84,11 @@ class ObjectsDoor:
         self._works: Final = Works(worker)
         self._post: Final = Post(group)
         self._submissions: Final = Submissions(group, self.relieved)
-        ahead = Ahead(store)
-        self._lines: Final = Lines(store, group, self._submissions, self._works, ahead)
+        ahead, quota = Ahead(store), Quota(store, config.quota_bytes)
+        self._lines: Final = Lines(store, group, self._submissions, self._works, ahead, quota)
         self._looks: Final = Looks(store, group, self._works)
         self._asker: Final = Asker(store, group, self._carry_out, self._post)
-        self._runs: Final = Runs(store, group, self._submissions, self._works, ahead, self._lines, self._asker)
+        self._runs: Final = Runs(store, group, self._submissions, self._works, ahead, self._lines, self._asker, quota)
         self._tasks: Final = Tasks(store, group, self._works, self._lines, self._run_task)
         self._unfit_ms = 0
         """If this node still leads then without the code that its leader needs, another one should."""

@@ -38,6 +38,7 @@ from quorate.services.objects.outcome import (
     unavailable,
     unknown,
 )
+from quorate.services.objects.quota import OVER_QUOTA, Quota
 from quorate.services.objects.store import MAX_COMMIT_BYTES, MAX_STATE_BYTES, NotTaken, Result, Store, Why
 from quorate.services.objects.submissions import Submissions
 from quorate.services.objects.works import Works
@@ -187,12 +188,15 @@ class _Batch:
 class Lines:
     """Of one node, while it leads."""
 
-    def __init__(self, store: Store, group: Group, submissions: Submissions, works: Works, ahead: Ahead) -> None:
+    def __init__(
+        self, store: Store, group: Group, submissions: Submissions, works: Works, ahead: Ahead, quota: Quota
+    ) -> None:
         self._store: Final = store
         self._group: Final = group
         self._submissions: Final = submissions
         self._works: Final = works
         self._ahead: Final = ahead
+        self._quota: Final = quota
         self._loop: Final = asyncio.get_running_loop()
         self._generation: int | None = None
         """Of this node's leadership, once it is ready."""
@@ -394,6 +398,8 @@ class Lines:
         command = _commit(batch, done.state)
         if command is None:
             self._group.barrier(partial(self._confirm, batch))
+        elif self._quota.refuses(command):
+            self._refuse(batch, OVER_QUOTA)
         else:
             self._submissions.submit(self._encode(command), batch, self._generation, rows=len(command.tasks))
 
@@ -450,9 +456,12 @@ class Lines:
             return
         if why is Refused.NO_LEADER:
             self.run_again(batch, at_once=False)
-            return
+        else:
+            self._refuse(batch, why.value)
+
+    def _refuse(self, batch: _Batch, why: str) -> None:
         for asked in batch.asked:
-            self._tell(asked, unknown() if asked.again else unavailable(why.value))
+            self._tell(asked, unknown() if asked.again else unavailable(why))
         self._end(batch)
 
     def run_again(self, batch: _Batch, at_once: bool = True) -> None:

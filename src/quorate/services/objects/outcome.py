@@ -23,7 +23,7 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     "too_old"        the request's id is too old, or of tomorrow, so it was not run; `details` has `now_ms`
     "too_large"      a state, or all that a transaction would write
     "conflict"       others changed the same objects until the deadline; `details` has `object`.  Nothing was changed
-    "unavailable"    nobody leads, or the disk is full.  Nothing was changed
+    "unavailable"    nobody leads, or the disk or the quota is full.  Nothing was changed
     "unknown"        the deadline came first: it may have taken effect.  Repeating it under the same id is safe
     """
 

@@ -37,6 +37,7 @@ from quorate.services.objects.outcome import (
     unavailable,
     unknown,
 )
+from quorate.services.objects.quota import OVER_QUOTA, Quota
 from quorate.services.objects.store import MAX_COMMIT_BYTES, MAX_STATE_BYTES, NotTaken, Result, Store, Why
 from quorate.services.objects.submissions import Submissions
 from quorate.services.objects.works import Works
@@ -198,6 +199,7 @@ class Runs:
         ahead: Ahead,
         lines: Lines,
         asker: Asker,
+        quota: Quota,
     ) -> None:
         self._store: Final = store
         self._group: Final = group
@@ -206,6 +208,7 @@ class Runs:
         self._ahead: Final = ahead
         self._lines: Final = lines
         self._asker: Final = asker
+        self._quota: Final = quota
         self._foresight: Final = Foresight()
         self._fought_ms: dict[str, int] = {}
         """When a transaction of this name was last passed on to the leader."""
@@ -387,6 +390,8 @@ class Runs:
             tuple(Task(later, object_key(later.origin) if later.origin else b"") for later in done.later),
             (trip.task.decode(),) if trip.task else (),
         )
+        if self._quota.refuses(command):
+            return unknown() if trip.in_doubt else unavailable(OVER_QUOTA)
         submitted = _Submitted()
         was_in_doubt, trip.in_doubt = trip.in_doubt, True
         follows = any(isinstance(seen, bytes) for seen in attempt.reads.values())

@@ -29,7 +29,7 @@ SHARDS: Final = 64
 class Table:
     """See the module's head."""
 
-    __slots__ = ("_keys", "_preimages", "_shards", "_walked", "rows_at_once", "size_bytes")
+    __slots__ = ("_keys", "_preimages", "_shards", "_walked", "key_bytes", "rows_at_once", "size_bytes")
 
     def __init__(self) -> None:
         self._shards: list[dict[bytes, Row]] = [{} for _ in range(SHARDS)]
@@ -42,6 +42,7 @@ class Table:
         """Where there is little, fewer make a snapshot of many slices."""
         self.size_bytes = 0
         """Of all data, without the keys."""
+        self.key_bytes = 0
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -60,6 +61,7 @@ class Table:
             self._keep(key, before)
         if before is None:
             self._keys.add(key)
+            self.key_bytes += len(key)
         else:
             self.size_bytes -= len(before[1])
         self.size_bytes += len(data)
@@ -72,12 +74,14 @@ class Table:
             self._keep(key, before)
         self.size_bytes -= len(before[1])
         self._keys.remove(key)
+        self.key_bytes -= len(key)
 
     def load(self, rows: Rows) -> None:
         """Put rows that are not there yet, and of which no snapshot is open."""
         for key, revision, data in rows:
             self._shards[crc32(key) % SHARDS][key] = (revision, data)
             self.size_bytes += len(data)
+            self.key_bytes += len(key)
         self._keys.add_all(sorted(key for key, _, _ in rows))
 
     def _keep(self, key: bytes, before: Row | None) -> None:

@@ -38,7 +38,7 @@ from quorate.services.interface import DoorConfig, Group, Refused
 from quorate.services.keepalive import touches
 from quorate.services.keepalive.clock import KeepAliveClock
 from quorate.services.steps import Steps
-from quorate.services.zookeeper import commands, four_letter
+from quorate.services.zookeeper import commands, four_letter, quota
 from quorate.services.zookeeper.auditing import Tap
 from quorate.services.zookeeper.connection import REPLY_HEAD, REPLY_HEADER_BYTES, Connection, Phase, Stall, Write
 from quorate.services.zookeeper.containers import ContainerRounds
@@ -295,6 +295,9 @@ class ZooKeeperDoor:
             self._drop_later_writes()
         if self.large_writes:
             self.large_writes.take(self.commands, self.waiters)
+        if self.commands and quota.used_bytes(self.store.tree) >= self.config.quota_bytes:
+            self.log_once("quota", "the znodes take all of limits.quota_bytes: only deletions are done")
+            self.commands, self.waiters = quota.refuse_growth(self.commands, self.waiters)
         if not self.commands:
             return
         batch, self.commands = self.commands, []

@@ -1,0 +1,46 @@
+"""Which commits a node does not propose while objects and tasks take all of their quota.
+
+The node decides before it proposes, never the store: the quota is a setting, and nodes may have different ones.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from quorate.services.objects.commands import Commit
+from quorate.services.objects.store import Store
+from quorate.services.objects.table import Table
+
+ROW_BYTES: Final = 300
+"""An object or a task takes about so much memory beside its key and data."""
+OVER_QUOTA: Final = "the objects take all of their quota; delete some, or raise limits.quota_bytes"
+
+
+class Quota:
+    """Of one node."""
+
+    def __init__(self, store: Store, quota_bytes: int) -> None:
+        self._store: Final = store
+        self._quota_bytes: Final = quota_bytes
+
+    def refuses(self, commit: Commit) -> bool:
+        """Whether the quota is used up, and the commit would add more than it takes away."""
+        objects, tasks = self._store.objects, self._store.tasks
+        if _table_bytes(objects) + _table_bytes(tasks) < self._quota_bytes:
+            return False
+        added_bytes = sum([ROW_BYTES + len(key) + len(state) for key, state in commit.writes if state is not None])
+        added_bytes += sum([ROW_BYTES + len(msgspec.msgpack.encode(task)) for task in commit.tasks if task.later.url])
+        freed_bytes = sum([_row_bytes(objects, key) for key, _ in commit.writes])
+        freed_bytes += sum([_row_bytes(tasks, task.encode()) for task in commit.done])
+        return added_bytes > freed_bytes
+
+
+def _table_bytes(table: Table) -> int:
+    return ROW_BYTES * len(table) + table.key_bytes + table.size_bytes
+
+
+def _row_bytes(table: Table, key: bytes) -> int:
+    row = table.get(key)
+    return 0 if row is None else ROW_BYTES + len(key) + len(row[1])
