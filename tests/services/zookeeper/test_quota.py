@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quorate.services.zookeeper.errors import ErrorCode
-from quorate.services.zookeeper.protocol import Check, Create, Delete, Op, PathAndWatch, SetData, pack_multi
+from quorate.services.zookeeper.protocol import AccessRule, Check, Create, Delete, Op, PathAndWatch, SetData, pack_multi
 from tests.services.zookeeper.harness import Cluster, on_simulated_loop
 from tests.services.zookeeper.raw import Raw
 
@@ -30,5 +30,16 @@ def test_only_deletions_are_done_while_the_quota_is_used_up() -> None:
             replies = [await raw.reply() for _ in requests]
             assert [(xid, code) for xid, _, code, _ in replies] == [*enumerate(code for _, _, code in requests)]
             assert (await raw.call(9, Op.CREATE, Create(b"/more", b"").encode()))[0] == 0
+
+    on_simulated_loop(work)
+
+
+def test_access_lists_count_for_the_quota() -> None:
+    async def work() -> None:
+        async with Cluster(quota_bytes=100_000) as cluster:
+            raw = await Raw.open(cluster.endpoints[0])
+            rules = (AccessRule(1, b"digest", b"x" * 100_000 + b":x"),)
+            assert (await raw.call(1, Op.CREATE, Create(b"/guarded", b"", rules).encode()))[0] == 0
+            assert (await raw.call(2, Op.CREATE, Create(b"/more", b"").encode()))[0] == ErrorCode.QUOTA_EXCEEDED
 
     on_simulated_loop(work)

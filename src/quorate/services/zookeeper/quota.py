@@ -16,11 +16,11 @@ from quorate.services.zookeeper.tree import Tree
 from quorate.services.zookeeper.waiters import Waiter
 
 ZNODE_BYTES: Final = 300
-"""A znode takes about so much memory beside its path and data."""
+"""A znode takes about so much memory beside its path, its data and its access list."""
 
 
 def used_bytes(tree: Tree) -> int:
-    return tree.data_bytes + ZNODE_BYTES * tree.node_count
+    return tree.data_bytes + tree.acl_bytes + ZNODE_BYTES * tree.node_count
 
 
 def refuse_growth(commands: list[bytes], waiters: list[Waiter]) -> tuple[list[bytes], list[Waiter]]:

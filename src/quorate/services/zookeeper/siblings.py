@@ -100,6 +100,7 @@ def create_siblings(
     parent.children = siblings
     tree.node_count += done
     tree.data_bytes += total_bytes
+    tree.acl_bytes += done * len(acl)
     cversion += done
     if cversion > INT32_MOST:
         cversion -= 2**32
@@ -153,6 +154,7 @@ def delete_siblings(tree: Tree, paths: list[bytes], zxid: int) -> int:
             parent.children = NO_CHILDREN
         tree.node_count -= len(nodes)
         tree.data_bytes -= total_bytes
+        tree.acl_bytes -= sum([len(each.acl) for each in nodes])
         count_deletions(parent, len(nodes), zxid)
         undo.edges.append((paths[: len(nodes)], nodes, parent, False))
     return len(nodes)
@@ -233,6 +235,7 @@ def _sweep(
         if is_owned:
             deleted += 1
             data_bytes += len(names[number]) + len(node.data_buffer)
+            tree.acl_bytes -= len(node.acl)
             if has_overlay:
                 tree.keep(prefix + names[number], node)
         else:

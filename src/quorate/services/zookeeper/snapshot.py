@@ -230,6 +230,7 @@ class Loaded(msgspec.Struct, frozen=True):
     root: Znode
     node_count: int
     data_bytes: int
+    acl_bytes: int
     ephemerals: dict[int, dict[bytes, None]]
     containers: dict[bytes, None]
     sessions: dict[int, Session]
@@ -249,6 +250,7 @@ class SnapshotLoader:
         self._filled_count = 0
         self._placeholder_count = 0
         self._data_bytes = 0
+        self._acl_bytes = 0
         self._ephemerals: dict[int, dict[bytes, None]] = {}
         self._containers: dict[bytes, None] = {}
         self._sessions: dict[int, Session] = {}
@@ -296,6 +298,7 @@ class SnapshotLoader:
                 root=self._top.children[b""],
                 node_count=head.node_count,
                 data_bytes=self._data_bytes,
+                acl_bytes=self._acl_bytes,
                 ephemerals=self._ephemerals,
                 containers=self._containers,
                 sessions=self._sessions,
@@ -327,6 +330,7 @@ class SnapshotLoader:
             self._filled_count += len(names)
             self._data_bytes += sum(map(len, names)) + sum(map(len, nodes.data_buffers))
             self._data_bytes += (len(prefix) - 4) * len(names)
+            self._acl_bytes += sum([len(node.acl) for node in made])
             if len(parent.children) - before != len(names):
                 raise ValueError(f"snapshot: {prefix!r} has two children of one name")
         else:
@@ -366,6 +370,7 @@ class SnapshotLoader:
             return
         self._filled_count += 1
         self._data_bytes += path_bytes + len(node.data_buffer) - 4
+        self._acl_bytes += len(node.acl)
         if present is None:
             _adopt(parent, name, node)
             return

@@ -324,7 +324,9 @@ class Store:
 
     def _install(self, loaded: Loaded) -> None:
         self._in_hand = None
-        self.tree.replace(loaded.root, loaded.node_count, loaded.data_bytes, loaded.ephemerals, loaded.containers)
+        self.tree.replace(
+            loaded.root, loaded.node_count, loaded.data_bytes, loaded.acl_bytes, loaded.ephemerals, loaded.containers
+        )
         self.sessions.clear()
         self.sessions.update(loaded.sessions)
         self.zxid = loaded.zxid
@@ -380,8 +382,11 @@ class Store:
         for session_id in sorted(self.tree.ephemerals):
             total.update(repr((session_id, sorted(self.tree.ephemerals[session_id]))).encode())
         total.update(repr((sorted(self.tree.containers), self.tree.data_bytes)).encode())
+        acl_bytes = 0
         for path, node in self._walk():
             total.update(repr((path, node.data_buffer, node.stat, node.acl)).encode())
+            acl_bytes += len(node.acl)
+        assert self.tree.undo is not None or acl_bytes == self.tree.acl_bytes, (acl_bytes, self.tree.acl_bytes)
         return total.hexdigest()
 
     def _walk(self) -> Iterator[tuple[bytes, Znode]]:

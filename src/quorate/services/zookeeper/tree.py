@@ -80,14 +80,15 @@ Edges: TypeAlias = tuple[bytes | list[bytes], Znode | list[Znode] | None, Znode,
 class Undo:
     """What the command of this zxid changed so far."""
 
-    __slots__ = ("data_bytes", "edges", "gone", "images", "is_told", "node_count", "swept", "zxid_bytes")
+    __slots__ = ("acl_bytes", "data_bytes", "edges", "gone", "images", "is_told", "node_count", "swept", "zxid_bytes")
 
-    def __init__(self, zxid: int, node_count: int, data_bytes: int) -> None:
+    def __init__(self, zxid: int, node_count: int, data_bytes: int, acl_bytes: int) -> None:
         self.zxid_bytes = zxid.to_bytes(8, "big")
         self.is_told = False
         """Clients hear of the changes.  Who looks then must not find what was before, and wait for an event in vain."""
         self.node_count = node_count
         self.data_bytes = data_bytes
+        self.acl_bytes = acl_bytes
         self.images: dict[bytes, tuple[Znode, Preimage]] = {}
         """The first znode at each path that was changed or deleted, as it was.  Later ones at that path are new."""
         self.gone: dict[bytes, Znode] = {}
@@ -115,6 +116,7 @@ class Tree:
     __slots__ = (
         "_overlay_zxid",
         "_top",
+        "acl_bytes",
         "containers",
         "data_bytes",
         "ephemerals",
@@ -140,6 +142,8 @@ class Tree:
         self.node_count = 4
         self.data_bytes = sum(map(len, KEPT_PATHS))
         """Of all paths and data together, as ZooKeeper counts them."""
+        self.acl_bytes = sum([len(node.acl) for node in (root, system, quota, config)])
+        """Of all access lists.  A list that znodes share counts for each of them."""
         self.ephemerals: dict[int, dict[bytes, None]] = {}
         """Paths by session id; no empty dicts.  Whoever goes through one sorts it, for its order may differ elsewhere.
 
@@ -204,6 +208,7 @@ class Tree:
         root: Znode,
         node_count: int,
         data_bytes: int,
+        acl_bytes: int,
         ephemerals: dict[int, dict[bytes, None]],
         containers: dict[bytes, None],
     ) -> None:
@@ -214,6 +219,7 @@ class Tree:
         self._top.children[b""] = root
         self.node_count = node_count
         self.data_bytes = data_bytes
+        self.acl_bytes = acl_bytes
         self.ephemerals = ephemerals
         self.containers = containers
 
@@ -221,7 +227,7 @@ class Tree:
 
     def start_undo(self, zxid: int) -> None:
         """From now on `read` shows the tree as it is now."""
-        self.undo = Undo(zxid, self.node_count, self.data_bytes)
+        self.undo = Undo(zxid, self.node_count, self.data_bytes, self.acl_bytes)
         self.recording, self.read = True, self._get_former
 
     def stop_undo(self) -> None:
@@ -247,7 +253,7 @@ class Tree:
         for node, (data_buffer, stat, acl) in undo.images.values():
             node.data_buffer, node.stat, node.acl = data_buffer, stat, acl
             yield 1
-        self.node_count, self.data_bytes = undo.node_count, undo.data_bytes
+        self.node_count, self.data_bytes, self.acl_bytes = undo.node_count, undo.data_bytes, undo.acl_bytes
 
     def _take_back_created(self, paths: list[bytes], parent: Znode, at: int) -> None:
         """All of one owner, if they have any; their names begin there."""
@@ -437,6 +443,7 @@ class Tree:
         fields[6] = next_counter(aversion)
         if self.recording:
             self.record(path, node)
+        self.acl_bytes += len(acl) - len(node.acl)
         node.acl = acl
         node.stat = _pack_stat(*fields)
         return (_OK, zxid, node.stat, _NO_EVENTS)
@@ -459,6 +466,7 @@ class Tree:
             parent.children[name] = node
         self.node_count += 1
         self.data_bytes += len(path) + len(node.data_buffer) - 4
+        self.acl_bytes += len(node.acl)
         if owner:
             self.ephemerals.setdefault(owner, {})[path] = None
 
@@ -470,6 +478,7 @@ class Tree:
             parent.children = NO_CHILDREN
         self.node_count -= 1
         self.data_bytes -= len(path) + len(node.data_buffer) - 4
+        self.acl_bytes -= len(node.acl)
         self.containers.pop(path, None)
         if owner:
             owned = self.ephemerals[owner]
