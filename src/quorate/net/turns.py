@@ -3,8 +3,8 @@
 What a connection brings is mostly little, and is acted upon at once.  What is more than a share, or comes when the
 turn's time is up, waits here, and is handed out in parts: a share of each connection in turn, as long as the time of
 that turn lasts.  So however much some connections bring, heartbeats of peers, answers and the little that others ask
-for come in between.  While much of a connection waits, its socket is not read.  If too much of all connections waits,
-the one that has held much for the longest time is closed.
+for come in between.  While much of a connection waits, its socket is not read.
+All waiting input together has a limit.  Beyond it, the connection with the oldest large backlog is closed.
 
 Connections of peers take no part: they are never put off.
 """

@@ -129,7 +129,7 @@ class LimitsConfig:
     max_unread_bytes: int = _number(4 << 20, 64 << 10, 1 << 30)
     """Further unsent replies that a client which has stopped reading may gather before the node closes it."""
     quota_bytes: int = _number(2 << 30, 1 << 20, 1 << 40)
-    """Znodes take at most this, and so do objects; then only deletions are done.  Keys have `etcd.quota_bytes`."""
+    """Znodes take at most this, and so do objects; then they cannot grow.  Keys have `etcd.quota_bytes`."""
     max_bytes_in_flight: int = _number(16 << 20, 64 << 10, 128 << 20)
     """Log entries sent to one peer and not yet acknowledged by it."""
     max_message_bytes: int = _number(1 << 20, 4 << 10, 64 << 20)

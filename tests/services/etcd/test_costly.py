@@ -70,6 +70,17 @@ def test_few_operations_are_under_way_and_they_do_not_wait_for_the_rate(value_by
     assert submitted(stage)[1:] == [commands.TXN + message] * 100
 
 
+def test_a_small_transaction_does_not_wait_for_large_ones() -> None:
+    stage = Stage(max_command_bytes=1 << 20)
+    for _ in range(3):
+        propose(stage, bytes(40_000), Cost(MAX_UNDER_WAY, 0))
+    propose(stage, b"small", Cost(FREE_OPERATIONS + 1, 0), peer="other")
+    assert submitted(stage) == [bytes(40_000), b"small"]
+    stage.apply(0)
+    stage.turn()
+    assert len(submitted(stage)) == 3, "their operations fill a piece, although their bytes do not"
+
+
 def test_commands_whose_clients_have_gone_leave_their_room_to_others() -> None:
     stage = Stage()
     many = Cost(MAX_UNDER_WAY, 0)

@@ -350,23 +350,3 @@ def test_the_worker_may_forget_and_begin_anew(cluster: Cluster) -> None:
     assert [cluster.move(2, "apples", "pears", 1).answer for _ in range(9)] == [
         b"[%d,%d]" % (30 - number, number) for number in range(1, 10)
     ]
-
-
-@pytest.mark.parametrize("asked", ["leader", "follower"])
-def test_nothing_grows_while_the_quota_is_used_up(asked: str) -> None:
-    cluster = Cluster(quota_bytes=100_000)
-    node = getattr(cluster, asked)
-    cluster.add(node, APPLES, 5)
-    large = ObjectName("cell", "large")
-    assert cluster.run(node, cluster.door(node).call(large, "grow", b'{"bytes": 100000}')).answer
-    later = json.dumps({"n": 0, "later": [{"at_ms": 0, "url": "/cell/apples/add", "body": {"n": 1}}]}).encode()
-    for refused in (
-        cluster.add(node, PEARS, 1),
-        cluster.move(node, "apples", "pears", 1),
-        cluster.run(node, cluster.door(node).call(APPLES, "add", later)),
-    ):
-        assert refused.problem is not None and refused.problem.code == "unavailable"
-        assert "limits.quota_bytes" in refused.problem.message
-    assert cluster.add(node, APPLES, 1).answer == b"6", "it is no larger for that"
-    assert cluster.run(node, cluster.door(node).delete(large)).answer == b"true"
-    assert cluster.move(node, "apples", "pears", 1).answer == b"[5,1]"

@@ -29,6 +29,8 @@ def test_only_deletions_are_done_while_the_quota_is_used_up() -> None:
                 raw.send(xid, op, record)
             replies = [await raw.reply() for _ in requests]
             assert [(xid, code) for xid, _, code, _ in replies] == [*enumerate(code for _, _, code in requests)]
+            shown = [zxid for _, zxid, _, _ in replies if zxid]
+            assert shown == sorted(shown)
             assert (await raw.call(9, Op.CREATE, Create(b"/more", b"").encode()))[0] == 0
 
     on_simulated_loop(work)

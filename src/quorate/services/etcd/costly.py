@@ -71,9 +71,11 @@ class Costly(Generic[T]):
         self._under_way += share
         return command
 
-    def release(self, command: T) -> None:
-        """The command has ended.  No effect if it did not come from `take`."""
-        self._under_way -= self._shares.pop(command, 0)
+    def release(self, command: T) -> int:
+        """Stop counting a command.  Returns the operations that it counted for: 0 if it did not come from `take`."""
+        share = self._shares.pop(command, 0)
+        self._under_way -= share
+        return share
 
     def waiting(self) -> list[T]:
         return [command for queue in self._waiting.values() for command, _ in queue]

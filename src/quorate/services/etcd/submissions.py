@@ -28,7 +28,7 @@ from quorate.consensus.replica import Leadership
 from quorate.net.grpc.calls import Call
 from quorate.services.etcd.auth.callers import Callers
 from quorate.services.etcd.auth.tokens import Ahead
-from quorate.services.etcd.costly import Costly
+from quorate.services.etcd.costly import MAX_UNDER_WAY, Costly
 from quorate.services.etcd.errors import EtcdError, Refusal
 from quorate.services.etcd.header import HeaderWriter
 from quorate.services.etcd.proposing import Proposal, Waiter
@@ -60,7 +60,7 @@ class _Submitted:
 
     def __init__(self, waiters: Sequence[Waiter], deadline_ms: int, held: _Held | None) -> None:
         self.held = held
-        """As they waited here, if they did."""
+        """The piece that they were part of.  None if they went at once."""
         self.waiters = waiters
         self.left = len(waiters)
         """How many of the last of them are still to come back; the group answers in the order of submission."""
@@ -70,13 +70,15 @@ class _Submitted:
 class _Held:
     """A piece that waits for the group."""
 
-    __slots__ = ("commands", "deadline_ms", "size_bytes", "waiters")
+    __slots__ = ("commands", "deadline_ms", "size_bytes", "waiters", "weight_bytes")
 
     def __init__(self, commands: Sequence[bytes], waiters: Sequence[Waiter], deadline_ms: int) -> None:
         self.commands = commands
         self.waiters = waiters
         self.deadline_ms = deadline_ms
         self.size_bytes = _size(commands)
+        self.weight_bytes = self.size_bytes
+        """The room that it takes among large commands."""
 
     def drop_over(self) -> int:
         """Forget commands whose clients were answered or have given up: they are not done.  How many bytes they had."""
@@ -229,16 +231,18 @@ class Submissions:
     def _hand_over_costly(self, queue: Costly[_Held]) -> None:
         while not self._congested and (held := queue.take()) is not None:
             if held.size_bytes >= LARGE_COMMAND_BYTES + COMMAND_OVERHEAD_BYTES:
+                # It may wait there for long, and small transactions must not wait with it.
+                held.weight_bytes = max(held.size_bytes, queue.release(held) * PIECE_BYTES // MAX_UNDER_WAY)
                 self._large.append(held)
             else:
                 self._hand_over_held(held)
 
     def _hand_over_large(self) -> None:
         """The first piece, and more while they fit into PIECE_BYTES together."""
-        room_bytes = max(PIECE_BYTES, self._large[0].size_bytes)
-        while self._large and self._large[0].size_bytes <= room_bytes:
+        room_bytes = max(PIECE_BYTES, self._large[0].weight_bytes)
+        while self._large and self._large[0].weight_bytes <= room_bytes:
             held = self._large.popleft()
-            room_bytes -= held.size_bytes
+            room_bytes -= held.weight_bytes
             self._large_under_way[held] = None
             self._hand_over_held(held)
 

@@ -120,7 +120,7 @@ class Cost(NamedTuple):
     """An estimate of the work that every replica would do for a transaction.  It counts both branches."""
 
     operations: int
-    """With compares, and with all that is nested."""
+    """Compares and nested operations count, too."""
     versions: int
     """Work in compared versions, up to about MAX_COMPARED.  Other puts, reads and deleted keys do not count."""
 

@@ -31,6 +31,7 @@ from quorate.services.objects.commands import Commit, Task, Told, gist, object_k
 from quorate.services.objects.outcome import (
     Outcome,
     may_pass,
+    over_quota,
     reused,
     told_again,
     too_large,
@@ -38,7 +39,7 @@ from quorate.services.objects.outcome import (
     unavailable,
     unknown,
 )
-from quorate.services.objects.quota import OVER_QUOTA, Quota
+from quorate.services.objects.quota import Quota
 from quorate.services.objects.store import MAX_COMMIT_BYTES, MAX_STATE_BYTES, NotTaken, Result, Store, Why
 from quorate.services.objects.submissions import Submissions
 from quorate.services.objects.works import Works
@@ -388,8 +389,7 @@ class Lines:
             problem = too_large(f"at most {MAX_LATER} things can be asked for at once")
         if problem is not None:
             if len(batch.asked) > 1:
-                batch.line.alone = len(batch.asked)
-                self.run_again(batch)
+                self._run_alone(batch)
             else:
                 self._tell(batch.asked[0], problem)
                 self._end(batch)
@@ -398,10 +398,17 @@ class Lines:
         command = _commit(batch, done.state)
         if command is None:
             self._group.barrier(partial(self._confirm, batch))
-        elif self._quota.refuses(command):
-            self._refuse(batch, OVER_QUOTA)
-        else:
+        elif not self._quota.refuses(command):
             self._submissions.submit(self._encode(command), batch, self._generation, rows=len(command.tasks))
+        elif len(batch.asked) > 1:
+            self._run_alone(batch)
+        else:
+            self._refuse(batch, over_quota())
+
+    def _run_alone(self, batch: _Batch) -> None:
+        """One of the calls is to blame, and the others shall not fail with it."""
+        batch.line.alone = len(batch.asked)
+        self.run_again(batch)
 
     def _adapt_room(self, kind: str, calls: int, took_s: float) -> None:
         """So many calls have run together, and have taken so long."""
@@ -457,11 +464,11 @@ class Lines:
         if why is Refused.NO_LEADER:
             self.run_again(batch, at_once=False)
         else:
-            self._refuse(batch, why.value)
+            self._refuse(batch, unavailable(why.value))
 
-    def _refuse(self, batch: _Batch, why: str) -> None:
+    def _refuse(self, batch: _Batch, refusal: Outcome) -> None:
         for asked in batch.asked:
-            self._tell(asked, unknown() if asked.again else unavailable(why))
+            self._tell(asked, unknown() if asked.again else refusal)
         self._end(batch)
 
     def run_again(self, batch: _Batch, at_once: bool = True) -> None:

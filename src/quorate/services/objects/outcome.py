@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
@@ -13,6 +14,9 @@ from quorate.objects.messages import UNKNOWN, Problem
 from quorate.services.interface import Level
 from quorate.services.objects.commands import Told, object_of
 from quorate.services.objects.store import Store
+
+OVER_QUOTA: Final = "OverQuota"
+"""Name of the problem."""
 
 
 class Outcome(msgspec.Struct, frozen=True, gc=False):
@@ -88,6 +92,11 @@ def too_large(what: str) -> Outcome:
 
 def unavailable(why: str) -> Outcome:
     return _problem("unavailable", "Unavailable", f"not carried out: {why}")
+
+
+def over_quota() -> Outcome:
+    text = "not carried out: the objects take all of their quota; delete some, or raise limits.quota_bytes"
+    return _problem("unavailable", OVER_QUOTA, text)
 
 
 def unknown() -> Outcome:

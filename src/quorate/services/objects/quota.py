@@ -15,7 +15,6 @@ from quorate.services.objects.table import Table
 
 ROW_BYTES: Final = 300
 """An object or a task takes about so much memory beside its key and data."""
-OVER_QUOTA: Final = "the objects take all of their quota; delete some, or raise limits.quota_bytes"
 
 
 class Quota:
@@ -33,7 +32,8 @@ class Quota:
         added_bytes = sum([ROW_BYTES + len(key) + len(state) for key, state in commit.writes if state is not None])
         added_bytes += sum([ROW_BYTES + len(msgspec.msgpack.encode(task)) for task in commit.tasks if task.later.url])
         freed_bytes = sum([_row_bytes(objects, key) for key, _ in commit.writes])
-        freed_bytes += sum([_row_bytes(tasks, task.encode()) for task in commit.done])
+        ended = {task.encode() for task in commit.done} | {self._store.replaced_by(task) for task in commit.tasks}
+        freed_bytes += sum([_row_bytes(tasks, key) for key in ended if key is not None])
         return added_bytes > freed_bytes
 
 

@@ -31,13 +31,14 @@ from quorate.services.objects.outcome import (
     conflict,
     may_pass,
     outcome_of,
+    over_quota,
     told_again,
     too_large,
     too_old,
     unavailable,
     unknown,
 )
-from quorate.services.objects.quota import OVER_QUOTA, Quota
+from quorate.services.objects.quota import Quota
 from quorate.services.objects.store import MAX_COMMIT_BYTES, MAX_STATE_BYTES, NotTaken, Result, Store, Why
 from quorate.services.objects.submissions import Submissions
 from quorate.services.objects.works import Works
@@ -391,7 +392,7 @@ class Runs:
             (trip.task.decode(),) if trip.task else (),
         )
         if self._quota.refuses(command):
-            return unknown() if trip.in_doubt else unavailable(OVER_QUOTA)
+            return unknown() if trip.in_doubt else over_quota()
         submitted = _Submitted()
         was_in_doubt, trip.in_doubt = trip.in_doubt, True
         follows = any(isinstance(seen, bytes) for seen in attempt.reads.values())

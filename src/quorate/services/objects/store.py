@@ -160,10 +160,8 @@ class Store:
         return self.revision
 
     def _add_task(self, task: Task, key: bytes) -> None:
-        if task.later.name:
-            replaced = self._index.named(task.origin, task.later.name)
-            if replaced is not None:
-                self._end_task(replaced)
+        if (replaced := self.replaced_by(task)) is not None:
+            self._end_task(replaced)
         if not task.later.url:
             return
         self.tasks.put(key, self.revision, msgspec.msgpack.encode(task))
@@ -206,6 +204,10 @@ class Store:
     def task(self, key: bytes) -> Task | None:
         row = self.tasks.get(key)
         return None if row is None else msgspec.msgpack.decode(row[1], type=Task)
+
+    def replaced_by(self, task: Task) -> bytes | None:
+        """The key of the task that has the same origin and name as this new one."""
+        return self._index.named(task.origin, task.later.name) if task.later.name else None
 
     def due(self, now_ms: int, limit: int, queue: int = 0) -> list[bytes]:
         """Keys of the tasks of a queue whose time has come, the oldest first."""

@@ -43,6 +43,7 @@ class Table:
         self.size_bytes = 0
         """Of all data, without the keys."""
         self.key_bytes = 0
+        """Of all keys."""
 
     def __len__(self) -> int:
         return len(self._keys)

@@ -20,7 +20,7 @@ from quorate.objects.messages import Call, CallsDone, ObjectName, Read, RunDone,
 from quorate.services.interface import Group, Refused
 from quorate.services.objects.commands import Commit, Postpone, Task
 from quorate.services.objects.lines import Asked, Lines
-from quorate.services.objects.outcome import Outcome, may_pass
+from quorate.services.objects.outcome import OVER_QUOTA, Outcome, may_pass
 from quorate.services.objects.store import Result, Store
 from quorate.services.objects.task_index import OUTSIDE, QUEUES
 from quorate.services.objects.works import Works
@@ -123,6 +123,10 @@ class Tasks:
         """Where it was carried out, or refused for good, the task is gone already."""
         problem = outcome.problem
         if problem is not None and self._store.tasks.get(key) is not None:
+            if problem.name == OVER_QUOTA:
+                # It is not the task's fault, so it is never given up.  But it must not stay in front of the others.
+                self._try_later(key, task, problem.message)
+                return
             if may_pass(problem):
                 self._postpone(key, task, f"{problem.name}: {problem.message}")
                 return
@@ -147,7 +151,10 @@ class Tasks:
     def _postpone(self, key: bytes, task: Task, why: str) -> None:
         if task.attempts >= MAX_ATTEMPTS:
             self._give_up(key, task, why)
-            return
+        else:
+            self._try_later(key, task, why)
+
+    def _try_later(self, key: bytes, task: Task, why: str) -> None:
         delay_ms = min(FIRST_DELAY_MS << task.attempts, LONGEST_DELAY_MS)
         _log.info("%s, asked for before, is tried again in %d s: %s", task.later.url, delay_ms // 1000, why)
         self._submit(key, Postpone(key.decode(), self._group.wall_ms() + delay_ms))

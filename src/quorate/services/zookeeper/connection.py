@@ -483,8 +483,10 @@ class Connection(asyncio.Protocol):
 
     def finish_out_of_turn(self, write: Write, code: int) -> None:
         """A write was refused.  Earlier writes may still be unanswered; then its reply waits for theirs."""
-        # A connection that gets no events any more shows no zxid either (`_say_moved`).
-        zxid = 0 if self.phase is Phase.MOVED else self.door.store.zxid
+        # A connection that gets no events any more shows no zxid either (`_say_moved`).  Nor does a reply that
+        # waits: the replies before it will show a higher one, and clients remember the last that they were shown.
+        waits = bool(self.in_flight) and self.in_flight[0] is not write
+        zxid = 0 if waits or self.phase is Phase.MOVED else self.door.store.zxid
         write.reply = REPLY_HEAD.pack(REPLY_HEADER_BYTES, write.xid, zxid, code)
         self.finish_ready()
 

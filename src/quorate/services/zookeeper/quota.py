@@ -43,7 +43,7 @@ def _needs_room(command: bytes) -> bool:
 
 
 def _only_deletes(multi: bytes) -> bool:
-    """And checks.  Both have a path and a version."""
+    """Whether all operations are deletes or checks.  Each of these is a path and a version."""
     at, harmless = COMMAND_HEADER.size, (int(Op.DELETE), int(Op.CHECK))
     try:
         while True:
