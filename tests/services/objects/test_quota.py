@@ -62,12 +62,13 @@ def test_tasks_that_need_room_wait_behind_one_that_makes_it() -> None:
     cluster = Cluster(quota_bytes=100_000)
     cluster.add(0, APPLES, 5)
     due_ms = cluster.time_ms() + 2_000
-    growing = [(due_ms, f"/cell/new{number}/add", {"n": 1}) for number in range(MAX_CALLS)]
+    growing = [(due_ms, f"/cell/new{number}/grow", {"bytes": 200}) for number in range(MAX_CALLS)]
     cluster.run(0, cluster.door(0).call(APPLES, "add", later(*growing, (due_ms + 1, "/cell/large/grow", {"bytes": 0}))))
     fill(cluster)
+    assert len(cluster.door(cluster.leader).keys(b"", 100)) == 2
     until_s = cluster.simulation.now_s + 15
     cluster.simulation.step_while(lambda: cluster.simulation.now_s < until_s)
-    assert len(cluster.door(0).keys(b"", 100)) == MAX_CALLS + 2
+    assert len(cluster.door(cluster.leader).keys(b"", 100)) == MAX_CALLS + 2
 
 
 def test_a_task_may_replace_one_of_its_name() -> None:

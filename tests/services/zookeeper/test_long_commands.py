@@ -125,6 +125,7 @@ def test_end_of_session_in_steps() -> None:
     assert sorted(deleted) == sorted(b"/%d" % number for number in range(MANY))
     assert results[0][3][-1] == commands.session_event(commands.SESSION_ENDED, SESSION)
     assert writer.store.tree.node_count == 4 and not writer.store.sessions
+    assert writer.store.tree.acl_bytes == Store().tree.acl_bytes
 
 
 def test_other_commands_wait_for_a_long_one_and_results_stay_in_order() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from quorate.services.zookeeper.errors import ErrorCode
 from quorate.services.zookeeper.protocol import AccessRule, Check, Create, Delete, Op, PathAndWatch, SetData, pack_multi
 from tests.services.zookeeper.harness import Cluster, on_simulated_loop
@@ -25,8 +27,11 @@ def test_only_deletions_are_done_while_the_quota_is_used_up() -> None:
                 (Op.EXISTS, PathAndWatch(b"/b", False).encode(), 0),
                 (Op.MULTI, pack_multi((Check(b"/b", 0), Delete(b"/large"))), 0),
             )
+            cluster.hold()
             for xid, (op, record, _) in enumerate(requests):
                 raw.send(xid, op, record)
+            await asyncio.sleep(0.1)
+            cluster.release()
             replies = [await raw.reply() for _ in requests]
             assert [(xid, code) for xid, _, code, _ in replies] == [*enumerate(code for _, _, code in requests)]
             shown = [zxid for _, zxid, _, _ in replies if zxid]
