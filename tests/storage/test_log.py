@@ -35,6 +35,11 @@ def positions(recovered: Recovered) -> list[int]:
     return [entry.position for entry in recovered.entries]
 
 
+def test_a_log_that_is_not_resumed_lists_no_segments() -> None:
+    log, _ = Log.read(SimulatedDisk(), segment_bytes=4096)
+    assert (log.segments(), log.size_bytes()) == ([], 0)
+
+
 def test_a_new_log_is_empty_and_has_a_spare_segment() -> None:
     disk = SimulatedDisk()
     log, recovery = Log.open(disk, segment_bytes=4096)

@@ -102,7 +102,7 @@ class Log:
     def read(
         cls, disk: Disk, folder: str = "log", *, segment_bytes: int = DEFAULT_SEGMENT_BYTES
     ) -> tuple[Self, Recovery]:
-        """Read the log back, changing nothing.  `resume` it before anything but `close`.
+        """Read the log back, changing nothing.  `resume` it before anything but `segments` and `close`.
 
         Raises CorruptLog where acknowledged bytes may be missing or damaged, UnknownFormat, OSError.
         """
@@ -269,7 +269,9 @@ class Log:
         return sum(segment.size_bytes for segment in self.segments())
 
     def segments(self) -> list[SegmentInfo]:
-        """All segment files, oldest first."""
+        """All segment files, oldest first.  Empty before `resume`."""
+        if self._contents is not None:
+            return []
         found = [
             SegmentInfo(sequence, segment_path(self._folder, sequence), size_bytes)
             for sequence, size_bytes in self._older.items()
