@@ -84,10 +84,14 @@ class ZooKeeperClient:
     """By kazoo, with a session for writes and one for reads: in one session each would wait for the one before."""
 
     def __init__(self, endpoint: str, name: str) -> None:
+        """Raises OSError."""
         self._writing, self._reading = (KazooClient(hosts=endpoint) for _ in range(2))
         self._parent = f"/bystander-{name}"
         for client in (self._writing, self._reading):
-            client.start(timeout=CALL_SECONDS)
+            try:
+                client.start(timeout=CALL_SECONDS)
+            except client.handler.timeout_exception as error:
+                raise OSError(f"no session at {endpoint}") from error
         self._writing.ensure_path(self._parent)
 
     def write(self, number: int, done: Done) -> None:

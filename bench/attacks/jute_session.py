@@ -24,14 +24,16 @@ def request(operation: Op, record: bytes, xid: int = 1) -> bytes:
 class Session:
     """One session on one connection; a lost one is opened anew, with a new session."""
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: Target, source: str = "") -> None:
+        """`source`: the address that it comes from."""
         self._target = target
+        self._source = (source, 0) if source else None
         self.socket = self._connect()
 
     def _connect(self) -> socket.socket:
         while True:
             with contextlib.suppress(OSError):
-                connection = socket.create_connection(self._target.address)
+                connection = socket.create_connection(self._target.address, source_address=self._source)
                 connection.sendall(CONNECT)
                 self._read(connection)
                 return connection

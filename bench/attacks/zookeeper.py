@@ -195,12 +195,12 @@ def long_access_lists(target: Target) -> None:
 
 
 def many_sessions(target: Target) -> None:
-    """New sessions, one after another by 8 threads, whose connections are closed at once."""
+    """New sessions, one after another by 8 threads, whose connections are closed at once.  From a host of its own."""
     target.begin()
 
     def client() -> None:
         while True:
-            Session(target).socket.close()
+            Session(target, source="127.0.0.2").socket.close()
             target.answered("session")
 
     at_once(8, client)

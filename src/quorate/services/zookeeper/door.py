@@ -51,6 +51,7 @@ from quorate.services.zookeeper.pipeline import Pipeline
 from quorate.services.zookeeper.protocol import PASSWORD_BYTES, ConnectRequest
 from quorate.services.zookeeper.requests import encode_event
 from quorate.services.zookeeper.session import MAX_SESSION_TIMEOUT_MS, MIN_SESSION_TIMEOUT_MS
+from quorate.services.zookeeper.session_room import SessionRoom
 from quorate.services.zookeeper.showcase import ZnodeShowcase
 from quorate.services.zookeeper.store import Store
 from quorate.services.zookeeper.tree import EventItem, Result
@@ -70,8 +71,6 @@ LONG_PAUSE_MS: Final = 1_000
 """A pause that is worth a line in the log."""
 EXPIRE_AGAIN_MS: Final = 1_000
 EXPIRED_IN_TICK: Final = 200
-SESSIONS_FOR_EACH: Final = 2
-"""A node has at most so many sessions for each connection that it may have: clients come and go."""
 RESUMED_BYTES: Final = 1 << 20
 """Once so many replies are made, other connections parse on in the next turn."""
 FLUSH_S: Final = 0.01
@@ -135,8 +134,7 @@ class ZooKeeperDoor:
         self.opened_ms = 0
         """When it began to serve."""
         self._next_guard_ms = 0
-        self._has_room = True
-        """For more sessions."""
+        self._room = SessionRoom(store, group.node_id, config.max_connections)
         self._log_limiter = LogLimiter()
         self._server: asyncio.Server | None = None
         self._entrance: Entrance | None = None
@@ -198,14 +196,7 @@ class ZooKeeperDoor:
         if now_ms >= self._next_guard_ms:
             self._next_guard_ms = now_ms + GUARD_INTERVAL_MS
             self._drop_unconfirmed(now_ms)
-            self._has_room = self._count_sessions() < SESSIONS_FOR_EACH * self.config.max_connections
-
-    def _count_sessions(self) -> int:
-        """Of this node, where all together are so many that it matters."""
-        sessions = self.store.sessions
-        if len(sessions) < SESSIONS_FOR_EACH * self.config.max_connections:
-            return 0
-        return sum(session.owner == self.group.node_id for session in sessions.values())
+            self._room.count()
 
     def summary(self) -> dict[str, int]:
         return {
@@ -410,6 +401,7 @@ class ZooKeeperDoor:
         self._close_for(connections, why)
 
     def restored(self) -> None:
+        self._room.restored()
         self._close_for(
             self.connections, "the store was replaced by a snapshot, and their watches have missed what it holds"
         )
@@ -520,7 +512,7 @@ class ZooKeeperDoor:
     def _propose_opening(self, connection: Connection, request: ConnectRequest) -> None:
         timeout_ms = min(max(request.timeout_ms, MIN_SESSION_TIMEOUT_MS), MAX_SESSION_TIMEOUT_MS)
         session, password, node = request.session_id, request.password, self.group.node_id
-        if session == 0 and not self._has_room:
+        if session == 0 and not self._room.takes(connection.peer):
             connection.fail("sessions", "asked for a session, and this node has too many")
             return
         if session == 0:
@@ -536,6 +528,8 @@ class ZooKeeperDoor:
 
     def _finish_opening(self, opening: Opening, error: int, body: bytes) -> None:
         connection = opening.connection
+        if not error:
+            self._room.opened(opening.session, connection.peer)
         if connection.phase is not Phase.OPENING:
             return
         self._handshaking.pop(connection, None)
@@ -568,6 +562,7 @@ class ZooKeeperDoor:
     def _session_ended(self, session: int) -> None:
         if self._clock is not None:
             self._clock.remove(session)
+        self._room.ended(session)
         self.touches.heard.pop(session, None)
         connection = self._by_session.get(session)
         if connection is not None:
