@@ -195,12 +195,15 @@ def long_access_lists(target: Target) -> None:
 
 
 def many_sessions(target: Target) -> None:
-    """New sessions, one after another by 8 threads, whose connections are closed at once.  From a host of its own."""
+    """New sessions from 8 hosts, one after another, whose connections are closed at once."""
     target.begin()
 
+    hosts = itertools.count(2)
+
     def client() -> None:
+        source = f"127.0.0.{next(hosts)}"
         while True:
-            Session(target, source="127.0.0.2").socket.close()
+            Session(target, source).socket.close()
             target.answered("session")
 
     at_once(8, client)
