@@ -121,7 +121,7 @@ class EtcdClient:
         """So far: while a call waits for its answer this does not change, unless the call fails."""
         self.member = ""
         """host:port of the newest connection."""
-        self._watches = Watches(has_user=bool(user))
+        self._watches = Watches(self._user)
         self._keep_alives = KeepAlives()
         self._link: _Link | None = None
         self._no_link_because = "the client has not tried yet"

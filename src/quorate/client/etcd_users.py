@@ -9,16 +9,19 @@ from __future__ import annotations
 
 import asyncio
 from typing import Final
+from weakref import WeakSet
 
 from quorate.client.messages import AuthenticateRequest, AuthenticateResponse
 from quorate.net.grpc.client import Channel
-from quorate.net.grpc.status import GrpcError
+from quorate.net.grpc.status import Code, GrpcError
 from quorate.services.etcd.errors import EtcdError
 
 PATH: Final = "/etcdserverpb.Auth/Authenticate"
 _WANTS_TOKEN: Final = frozenset(
     error.value for error in (EtcdError.INVALID_TOKEN, EtcdError.AUTH_REVISION_OLD, EtcdError.NO_USER)
 )
+_PASSING: Final = frozenset({Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED})
+"""A login that fails with one of these says nothing about the user."""
 
 
 def wants_token(error: GrpcError) -> bool:
@@ -37,6 +40,11 @@ class User:
     def __init__(self, name: str, password: str) -> None:
         self._request = AuthenticateRequest(name=name, password=password).SerializeToString()
         self._logging_in = asyncio.Lock()
+        self._unanswered: WeakSet[Channel] = WeakSet()
+
+    def lacks_token(self, channel: Channel) -> bool:
+        """Whether the channel has no token only because its last login has got no answer."""
+        return channel in self._unanswered
 
     async def log_in(self, channel: Channel, refused: tuple[tuple[str, str], ...], limit_s: float) -> None:
         """Give the channel a token, unless its metadata have changed since they were `refused`.  Raises GrpcError.
@@ -47,10 +55,14 @@ class User:
             if channel.metadata is not refused:
                 return
             channel.metadata = ()  # etcd 3.4 refuses to log in who still shows the old one
+            self._unanswered.add(channel)
             try:
                 answer = await channel.unary(PATH, self._request, limit_s)
             except GrpcError as error:
+                if error.code not in _PASSING:
+                    self._unanswered.discard(channel)
                 if (error.code, error.message) != EtcdError.AUTH_NOT_ENABLED.value:
                     raise
             else:
+                self._unanswered.discard(channel)
                 channel.metadata = (("token", AuthenticateResponse.FromString(answer).token),)

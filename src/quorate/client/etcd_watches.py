@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from quorate.client.etcd_errors import ClientClosed
-from quorate.client.etcd_users import may_want_token
+from quorate.client.etcd_users import User, may_want_token
 from quorate.client.messages import (
     WatchCancelRequest,
     WatchCreateRequest,
@@ -104,8 +104,10 @@ class Watch:
 class Watches:
     """All watches of a client, on one stream at a time."""
 
-    def __init__(self, *, has_user: bool = False) -> None:
-        self._has_user = has_user
+    def __init__(self, user: User | None = None) -> None:
+        self._user = user
+        self._lacks_token = False
+        """The present stream was opened while a login had no answer.  Its refusals do not end a watch."""
         self._open: dict[int, Watch] = {}
         """By the id that they have on every stream."""
         self._created: dict[int, None] = {}
@@ -153,6 +155,7 @@ class Watches:
     async def serve(self, channel: Channel) -> None:
         """Watch over a connection, as soon as there is anything to watch, until the stream ends.  Raises GrpcError."""
         await self._wanted.wait()
+        self._lacks_token = self._user is not None and self._user.lacks_token(channel)
         self._stream = channel.stream(PATH, REQUIRE_LEADER)
         try:
             for number, watch in self._open.items():
@@ -181,8 +184,9 @@ class Watches:
         watch = self._open.get(number)
         if watch is None:
             return
-        if self._has_user and may_want_token(response.cancel_reason) and not watch.was_denied:
-            watch.was_denied = True
+        is_final = self._user is None or (watch.was_denied and not self._lacks_token)
+        if may_want_token(response.cancel_reason) and not is_final:
+            watch.was_denied = not self._lacks_token
             raise GrpcError(*EtcdError.INVALID_TOKEN.value)
         watch.was_denied = False
         if response.canceled:
