@@ -19,6 +19,7 @@ from quorate.services.etcd.errors import EtcdError
 from quorate.services.etcd.options import EtcdOptions
 from tests.services.etcd.auth_client import ALL, READ, READWRITE, WRITE, Somebody, answer
 from tests.services.etcd.door_cluster import Doors, serving
+from tests.services.etcd.test_leases import KeepAlive, leader_unheard, wait_some_ticks
 from tests.services.etcd.test_watching_end_to_end import WatchCall
 
 OPTIONS = EtcdOptions(bcrypt_cost=4)
@@ -152,20 +153,17 @@ def test_who_ends_or_uses_a_lease_decides_about_its_keys(nobody: Somebody) -> No
     assert root.ask(pb.RangeRequest(**ALL)).count == 0
 
 
-def test_who_may_not_keep_a_lease_alive(doors: Doors, nobody: Somebody) -> None:
+def test_a_forbidden_keep_alive_ends_the_call_after_the_answers_before_it(doors: Doors, nobody: Somebody) -> None:
     nobody.add_user("ann", (READWRITE, *A))
     root = nobody.enable()
     root.do(pb.LeaseGrantRequest(ID=7, TTL=60), pb.PutRequest(key=b"b", lease=7), pb.LeaseGrantRequest(ID=8, TTL=60))
-    keep = doors.channel().stream_stream(
-        "/etcdserverpb.Lease/LeaseKeepAlive",
-        request_serializer=pb.LeaseKeepAliveRequest.SerializeToString,
-        response_deserializer=pb.LeaseKeepAliveResponse.FromString,
-    )
-    asked = [pb.LeaseKeepAliveRequest(ID=8), pb.LeaseKeepAliveRequest(ID=7)]
-    answers = keep(iter(asked), metadata=(("token", nobody.log_in("ann", "secret").token),))
-    assert next(answers).TTL == 60
+    stream = KeepAlive(doors, 1, token=nobody.log_in("ann", "secret").token)
+    with leader_unheard(doors):
+        stream.send(8, 7, 8)
+        wait_some_ticks(doors)
+    assert stream.answer() == (8, 60)
     with pytest.raises(grpc.RpcError, match="permission denied"):
-        next(answers)
+        stream.answer()
 
 
 def test_tokens_are_void_once_anything_about_their_user_is_other(nobody: Somebody) -> None:

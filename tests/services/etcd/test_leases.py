@@ -9,6 +9,7 @@ from __future__ import annotations
 import queue
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 
 import grpc
@@ -53,13 +54,13 @@ def keys(doors: Doors, node: int = 0) -> list[bytes]:
 class KeepAlive:
     """A LeaseKeepAlive call."""
 
-    def __init__(self, doors: Doors, node: int = 0) -> None:
+    def __init__(self, doors: Doors, node: int = 0, **metadata: str) -> None:
         self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self._answers: queue.SimpleQueue[tuple[int, int] | grpc.RpcError | None] = queue.SimpleQueue()
         open_call: grpc.StreamStreamMultiCallable[bytes, pb.LeaseKeepAliveResponse] = doors.channel(node).stream_stream(
             f"{LEASE}LeaseKeepAlive", response_deserializer=pb.LeaseKeepAliveResponse.FromString
         )
-        self._call = open_call(iter(self._requests.get, None))
+        self._call = open_call(iter(self._requests.get, None), metadata=tuple(metadata.items()))
         threading.Thread(target=self._listen, daemon=True).start()
 
     def _listen(self) -> None:
@@ -95,6 +96,19 @@ class KeepAlive:
 
     def close(self) -> None:
         self._call.cancel()
+
+
+def wait_some_ticks(doors: Doors) -> None:
+    ticked = doors.pull(lambda: doors.cluster.nodes[1].group.now_ms())
+    doors.wait_for(lambda cluster: cluster.nodes[1].group.now_ms() > ticked + 200, "some ticks")
+
+
+@contextmanager
+def leader_unheard(doors: Doors) -> Iterator[None]:
+    """Followers get no confirmations within the block."""
+    doors.pull(doors.cluster.cut.add, 0)
+    yield
+    doors.pull(doors.cluster.cut.clear)
 
 
 @pytest.fixture
@@ -227,13 +241,11 @@ def test_a_lease_that_is_kept_alive_through_a_follower_lives_and_its_neighbour_e
 
 def test_a_keep_alive_waits_for_the_leaders_word(doors: Doors) -> None:
     grant(doors, 60, lease=5)
-    doors.pull(doors.cluster.cut.add, 0)
     stream = KeepAlive(doors, 1)
-    stream.send(5, 5)
-    ticked = doors.pull(lambda: doors.cluster.nodes[1].group.now_ms())
-    doors.wait_for(lambda cluster: cluster.nodes[1].group.now_ms() > ticked + 200, "some ticks")
-    assert stream.is_silent()
-    doors.pull(doors.cluster.cut.clear)
+    with leader_unheard(doors):
+        stream.send(5, 5)
+        wait_some_ticks(doors)
+        assert stream.is_silent()
     assert stream.answers(2) == [(5, 60)] * 2
 
 
@@ -326,6 +338,19 @@ def test_what_is_no_request_ends_the_call(doors: Doors) -> None:
     assert code == grpc.StatusCode.INTERNAL
     assert words is not None
     assert words.startswith("grpc: failed to unmarshal the received message")
+
+
+def test_what_is_no_request_ends_the_call_after_the_answers_before_it(doors: Doors) -> None:
+    grant(doors, 60, lease=5)
+    stream = KeepAlive(doors, 1)
+    with leader_unheard(doors):
+        stream.send(5)
+        stream.send_raw(b"\xff\xff\xff")
+        stream.send(5)
+        stream.half_close()
+        wait_some_ticks(doors)
+    assert stream.answer() == (5, 60)
+    assert failure(stream.answer)[0] == grpc.StatusCode.INTERNAL
 
 
 def test_a_client_that_does_not_wait_for_answers_is_cut_off(doors: Doors, monkeypatch: pytest.MonkeyPatch) -> None:

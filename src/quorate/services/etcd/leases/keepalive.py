@@ -7,6 +7,8 @@ node: after a barrier it is known here, or there was none.
 Requests for one lease that come while the leader is asked about it wait for the next question together: if each began
 a new one, a client that sends without pause would never be answered.
 
+A request that is forbidden or malformed ends the call, after the requests before it are answered, as in etcd.
+
 However many are answered by one word of the leader's, a turn of the loop sends ANSWERS_AT_ONCE of them.
 """
 
@@ -60,7 +62,7 @@ Beats: TypeAlias = "dict[KeepAliveStream, list[Beat]]"
 class KeepAliveStream:
     """`quorate.net.grpc.calls.StreamHandler`."""
 
-    __slots__ = ("_beats", "_call", "_half_closed", "_streams")
+    __slots__ = ("_beats", "_call", "_error", "_half_closed", "_streams")
 
     def __init__(self, streams: KeepAliveStreams, call: Call) -> None:
         self._streams = streams
@@ -68,12 +70,16 @@ class KeepAliveStream:
         self._beats: deque[Beat] = deque()
         """Not answered yet."""
         self._half_closed = False
+        self._error: tuple[Code, str] | None = None
+        """Of a refused request.  It ends the call once `_beats` are answered; later requests are ignored."""
 
     def message(self, message: bytes) -> None:
+        if self._error is not None:
+            return
         try:
             lease = pb.LeaseKeepAliveRequest.FromString(message).ID
         except DecodeError as error:
-            self._call.fail(Code.INTERNAL, f"grpc: failed to unmarshal the received message {error}")
+            self._refuse(Code.INTERNAL, f"grpc: failed to unmarshal the received message {error}")
             return
         if len(self._beats) >= MAX_UNANSWERED or self._streams.unanswered >= MAX_UNANSWERED_OF_ALL:
             self.fail(EtcdError.TOO_MANY_REQUESTS)
@@ -81,13 +87,18 @@ class KeepAliveStream:
         try:
             self._streams.check(self._call, lease)
         except Refusal as refusal:
-            self.fail(refusal.error)
+            self._refuse(*refusal.error.value)
             return
         beat = self._streams.beat(self, lease)
         self._beats.append(beat)
         self._streams.unanswered += 1
         self._streams.waiting[self] = None
         self._streams.look_up(beat)
+
+    def _refuse(self, code: Code, message: str) -> None:
+        self._error = (code, message)
+        if not self._beats:
+            self._call.fail(code, message)
 
     def half_closed(self) -> None:
         self._half_closed = True
@@ -115,7 +126,9 @@ class KeepAliveStream:
         self._streams.unanswered -= count
         if not beats:
             self._streams.waiting.pop(self, None)
-            if self._half_closed:
+            if self._error is not None:
+                self._call.fail(*self._error)
+            elif self._half_closed:
                 self._call.finish()
         return count
 
