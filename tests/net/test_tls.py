@@ -19,6 +19,7 @@ from quorate.net.credentials import Credentials
 from quorate.net.principal import ANYBODY, Principal, Proof, principal_of
 from quorate.net.tls import Entrance
 from quorate.net.turns import Turns
+from tests.garbage import alive, without_collector
 from tests.simulation.loops import BuildLoop, run
 
 HOST = "127.0.0.1"
@@ -143,6 +144,20 @@ def test_both_are_served_where_that_is_allowed(folder: Path, within: Callable[[A
             writer.close()
             assert await repeated(port, as_ann(folder)) == b"hello"
             assert [principal.name for principal in seen] == ["", "ann"] and seen[0] == ANYBODY
+
+    within(visit())
+
+
+def test_a_lost_connection_is_freed_at_once(folder: Path, within: Callable[[Awaitable[None]], None]) -> None:
+    """Also where the connection above TLS keeps its transport, as `Repeater` does."""
+
+    async def visit() -> None:
+        async with serving(credentials(folder, takes_clear=True)) as (port, _):
+            with without_collector():
+                for tls in (as_ann(folder), None):
+                    assert await repeated(port, tls) == b"hello"
+                while alive(Repeater):
+                    await asyncio.sleep(0.01)
 
     within(visit())
 

@@ -109,8 +109,10 @@ class _Wire(asyncio.Protocol):
         self._leave_entrance()
         self._entrance.turns.forget(self)
         self._entrance.certified.pop(self, None)
-        if self._above is not None:
-            self._above.connection_lost(exc)
+        # They refer to each other, and a node frees no old cycles (`quorate.node.collector`).
+        above, self._above = self._above, None
+        if above is not None:
+            above.connection_lost(exc)
 
     def pause_writing(self) -> None:
         if self._above is not None:

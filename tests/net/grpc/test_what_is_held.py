@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import socket
 
 import pytest
@@ -21,15 +20,13 @@ from quorate.net.http2.codes import ErrorCode
 from quorate.net.http2.connection import Connection, Role
 from quorate.net.http2.headers import encode
 from quorate.net.http2.limits import Limits
+from tests.garbage import alive, without_collector
 from tests.net.grpc.bad_clients import World, bad_client, head, settle, until
 from tests.net.grpc.echo import HOST, EchoService
 
 
 def test_a_lost_connection_is_freed_at_once() -> None:
     """Without the garbage collector, which would find thousands of them together, with all that they hold."""
-
-    def left() -> list[object]:
-        return [thing for thing in gc.get_objects() if isinstance(thing, ServerConnection | ServerCall)]
 
     http = HttpServer(lambda request: text_answer("here"), HttpOptions(max_connections=10, max_body_bytes=10))
 
@@ -41,19 +38,14 @@ def test_a_lost_connection_is_freed_at_once() -> None:
             client.send_data(client.open_stream(head(method), False), encode_message(b"x" * 10), method == "Large")
         page = [(":method", "GET"), (":scheme", "http"), (":path", "/"), (":authority", "a")]
         client.open_stream(encode(page), True)
-        gc.freeze()
-        gc.disable()
-        try:
+        with without_collector():
             with socket.create_connection((HOST, server.port)) as connection:
                 connection.sendall(client.take_output())
                 await until(lambda: server.counters.calls == 4)
-                assert left()
+                assert alive(ServerConnection, ServerCall)
             await until(lambda: not server.connections())
             await asyncio.sleep(0.05)
-            assert not left()
-        finally:
-            gc.enable()
-            gc.unfreeze()
+            assert not alive(ServerConnection, ServerCall)
         await server.stop()
 
     uvloop.run(work())

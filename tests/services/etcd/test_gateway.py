@@ -18,9 +18,12 @@ from quorate.certificates import Authority
 from quorate.net.credentials import Credentials
 from quorate.net.grpc.tls import server_context
 from quorate.services.etcd import etcd_pb2 as pb
+from quorate.services.etcd.gateway.call import HttpCall
 from quorate.services.etcd.gateway.gateway import SHORT_BYTES
 from quorate.services.etcd.options import EtcdOptions
 from tests.client.conftest import etcd_35
+from tests.garbage import alive, without_collector
+from tests.processes.cluster import eventually
 from tests.services.etcd.differential import REVISIONS
 from tests.services.etcd.door_cluster import Doors, serving
 from tests.services.etcd.json_client import answer, ask, results
@@ -267,6 +270,12 @@ def test_metrics_have_etcds_names(doors: Doors) -> None:
         'grpc_server_handled_total{grpc_code="InvalidArgument",grpc_method="",grpc_service="",grpc_type="unary"} 1.0',
     ):
         assert line in page.splitlines()
+
+
+def test_a_failed_call_is_freed_at_once() -> None:
+    with serving() as doors, without_collector():
+        assert b"lease not found" in ask(at(doors), PUT, '{"key":"YQ==","lease":5}').read()
+        eventually(lambda: not alive(HttpCall), "the call is freed")
 
 
 def test_one_port_speaks_all_of_it_by_tls(tmp_path: Path) -> None:

@@ -36,7 +36,8 @@ class HttpCall:
         """Of messages that the client has not taken."""
         self._fetched_bytes = 0
         """Of the last one that was fetched."""
-        self._error: GrpcError | None = None
+        self._error: tuple[Code, str] | None = None
+        """Not the exception itself: its traceback would refer to this call, in a cycle."""
         self._owes_word = False
         """The service has seen that too much is unsent, and waits to hear that there is room."""
         self._news = asyncio.Event()
@@ -56,7 +57,7 @@ class HttpCall:
 
     def fail(self, code: Code, message: str) -> None:
         if not self.is_over:
-            self._error = GrpcError(code, message)
+            self._error = (code, message)
             self._end()
 
     def send(self, message: bytes) -> None:
@@ -118,7 +119,7 @@ class HttpCall:
             self._fetched_bytes = sum(map(len, parts))
             return parts
         if self._error is not None:
-            raise self._error
+            raise GrpcError(*self._error)
         return None
 
     def close(self) -> None:
