@@ -37,6 +37,13 @@ groups:
           summary: "The keys of {{ $labels.cluster }} have reached etcd.quota_bytes"
           description: "Writes are refused until keys are deleted, or their history is compacted."
           runbook: docs/operations.md#the-keys-reach-the-quota
+      - alert: QuorateQuotaReached
+        expr: max by (cluster, service) (quorate_service_value{service!="etcd", part="door", name="alarm"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.service }} of {{ $labels.cluster }} has reached limits.quota_bytes"
+          description: "Writes that need room are refused until data is deleted."
+          runbook: docs/operations.md#znodes-or-objects-reach-the-quota
       - alert: QuorateDataDiffers
         expr: max by (cluster, service) (quorate_differing_voters) > 0
         labels: {severity: critical}

@@ -186,7 +186,7 @@ def test_a_leader_that_is_not_ready_and_a_quota_that_is_reached_are_no_success()
         result = ask(admins[0])
     assert result.exit_code == 1
     assert "node 0 leads zookeeper and is not ready for requests yet\n" in result.output
-    assert result.output.count("etcd refuses large writes: its data nears the quota\n") == 1
+    assert result.output.count("etcd refuses writes that need room: its quota is reached\n") == 1
 
 
 def test_data_that_differs_is_said() -> None:

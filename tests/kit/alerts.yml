@@ -52,6 +52,8 @@ tests:
       - {series: 'quorate_disk_full{cluster="shop", instance="db0"}', values: "1x30"}
       - series: quorate_service_value{cluster="shop", instance="db0", service="etcd", part="door", name="alarm"}
         values: "1x30"
+      - series: quorate_service_value{cluster="shop", instance="db0", service="objects", part="door", name="alarm"}
+        values: "1x30"
       - {series: 'quorate_differing_voters{cluster="shop", instance="db0", service="etcd"}', values: "1x30"}
       - {series: 'quorate_apply_lag_entries{cluster="shop", instance="db0", service="etcd"}', values: "10001x30"}
       - {series: 'quorate_refills_total{cluster="shop", instance="db0"}', values: "0x10 1x20"}
@@ -75,5 +77,6 @@ tests:
           - {labels: '{alertname="QuorateNodeBehind"}', value: 1}
           - {labels: '{alertname="QuorateNodeCutOff"}', value: 1}
           - {labels: '{alertname="QuorateNodeRefilled"}', value: 1}
+          - {labels: '{alertname="QuorateQuotaReached"}', value: 1}
           - {labels: '{alertname="QuorateSlowDisk"}', value: 1}
           - {labels: '{alertname="QuorateStalls"}', value: 1}

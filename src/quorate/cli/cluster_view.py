@@ -94,7 +94,7 @@ class ClusterView:
             if led is not None and not led.ready
         ]
         alarmed = {group.service for status in self.statuses() for group in status.groups if group.door.get("alarm")}
-        beyond = [f"{service} refuses large writes: its data nears the quota" for service in sorted(alarmed)]
+        beyond = [f"{service} refuses writes that need room: its quota is reached" for service in sorted(alarmed)]
         return full + waiting + beyond
 
     def differences(self) -> list[str]:

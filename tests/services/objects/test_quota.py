@@ -33,6 +33,7 @@ def test_nothing_grows_while_the_quota_is_used_up(asked: str) -> None:
     cluster.add(node, APPLES, 5)
     fill(cluster)
     cluster.add(node, APPLES, 0)
+    assert cluster.door(node).summary()["alarm"] == 1
     for refused in (
         cluster.add(node, PEARS, 1),
         cluster.move(node, "apples", "pears", 1),
@@ -43,6 +44,7 @@ def test_nothing_grows_while_the_quota_is_used_up(asked: str) -> None:
     assert cluster.add(node, APPLES, 1).answer == b"6", "it is no larger for that"
     assert cluster.run(node, cluster.door(node).delete(LARGE)).answer == b"true"
     assert cluster.move(node, "apples", "pears", 1).answer == b"[5,1]"
+    assert cluster.door(node).summary()["alarm"] == 0
 
 
 def test_calls_do_not_fail_with_one_that_needs_room() -> None:

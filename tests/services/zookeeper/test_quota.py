@@ -16,6 +16,7 @@ def test_only_deletions_are_done_while_the_quota_is_used_up() -> None:
             raw = await Raw.open(cluster.endpoints[0])
             for path, size_bytes in ((b"/a", 0), (b"/b", 0), (b"/large", 100_000)):
                 assert (await raw.call(1, Op.CREATE, Create(path, bytes(size_bytes)).encode()))[0] == 0
+            assert cluster.nodes[1].door.summary()["alarm"] == 1
             full = ErrorCode.QUOTA_EXCEEDED
             requests = (
                 (Op.DELETE, Delete(b"/a").encode(), 0),
@@ -37,6 +38,7 @@ def test_only_deletions_are_done_while_the_quota_is_used_up() -> None:
             shown = [zxid for _, zxid, _, _ in replies if zxid]
             assert shown == sorted(shown)
             assert (await raw.call(9, Op.CREATE, Create(b"/more", b"").encode()))[0] == 0
+            assert cluster.nodes[1].door.summary()["alarm"] == 0
 
     on_simulated_loop(work)
 

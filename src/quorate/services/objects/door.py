@@ -85,6 +85,7 @@ class ObjectsDoor:
         self._post: Final = Post(group)
         self._submissions: Final = Submissions(group, self.relieved)
         ahead, quota = Ahead(store), Quota(store, config.quota_bytes)
+        self._quota: Final = quota
         self._lines: Final = Lines(store, group, self._submissions, self._works, ahead, quota)
         self._looks: Final = Looks(store, group, self._works)
         self._asker: Final = Asker(store, group, self._carry_out, self._post)
@@ -350,6 +351,7 @@ class ObjectsDoor:
             "waiting": self._lines.waiting(),
             "works": self._works.count(),
             "repeated": self._runs.repeated,
+            "alarm": int(self._quota.is_used_up()),
             "code": 0 if catalogue is None else int(catalogue.digest[:8], 16),
         }
 

@@ -24,11 +24,14 @@ class Quota:
         self._store: Final = store
         self._quota_bytes: Final = quota_bytes
 
+    def is_used_up(self) -> bool:
+        return _table_bytes(self._store.objects) + _table_bytes(self._store.tasks) >= self._quota_bytes
+
     def refuses(self, commit: Commit) -> bool:
         """Whether the quota is used up, and the commit would add more than it takes away."""
-        objects, tasks = self._store.objects, self._store.tasks
-        if _table_bytes(objects) + _table_bytes(tasks) < self._quota_bytes:
+        if not self.is_used_up():
             return False
+        objects, tasks = self._store.objects, self._store.tasks
         added_bytes = sum([ROW_BYTES + len(key) + len(state) for key, state in commit.writes if state is not None])
         added_bytes += sum([ROW_BYTES + len(msgspec.msgpack.encode(task)) for task in commit.tasks if task.later.url])
         freed_bytes = sum([_row_bytes(objects, key) for key, _ in commit.writes])

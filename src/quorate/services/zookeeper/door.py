@@ -205,6 +205,7 @@ class ZooKeeperDoor:
             "outstanding": self.outstanding(),
             "watches": self.watches.count(),
             "events": self.counters.events,
+            "alarm": int(quota.is_used_up(self.store.tree, self.config.quota_bytes)),
         }
 
     def showcase(self) -> ZnodeShowcase:
@@ -286,7 +287,7 @@ class ZooKeeperDoor:
             self._drop_later_writes()
         if self.large_writes:
             self.large_writes.take(self.commands, self.waiters)
-        if self.commands and quota.used_bytes(self.store.tree) >= self.config.quota_bytes:
+        if self.commands and quota.is_used_up(self.store.tree, self.config.quota_bytes):
             self.log_once("quota", "the znodes take all of limits.quota_bytes: only deletions are done")
             self.commands, self.waiters = quota.refuse_growth(self.commands, self.waiters)
         if not self.commands:

@@ -19,8 +19,8 @@ ZNODE_BYTES: Final = 300
 """A znode takes about so much memory beside its path, its data and its access list."""
 
 
-def used_bytes(tree: Tree) -> int:
-    return tree.data_bytes + tree.acl_bytes + ZNODE_BYTES * tree.node_count
+def is_used_up(tree: Tree, quota_bytes: int) -> bool:
+    return tree.data_bytes + tree.acl_bytes + ZNODE_BYTES * tree.node_count >= quota_bytes
 
 
 def refuse_growth(commands: list[bytes], waiters: list[Waiter]) -> tuple[list[bytes], list[Waiter]]:
