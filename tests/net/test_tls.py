@@ -20,6 +20,7 @@ from quorate.net.principal import ANYBODY, Principal, Proof, principal_of
 from quorate.net.tls import Entrance
 from quorate.net.turns import Turns
 from tests.garbage import alive, without_collector
+from tests.net.grpc.bad_clients import until
 from tests.simulation.loops import BuildLoop, run
 
 HOST = "127.0.0.1"
@@ -156,8 +157,7 @@ def test_a_lost_connection_is_freed_at_once(folder: Path, within: Callable[[Awai
             with without_collector():
                 for tls in (as_ann(folder), None):
                     assert await repeated(port, tls) == b"hello"
-                while alive(Repeater):
-                    await asyncio.sleep(0.01)
+                await until(lambda: not alive(Repeater))
 
     within(visit())
 
