@@ -186,7 +186,19 @@ def test_a_leader_that_is_not_ready_and_a_quota_that_is_reached_are_no_success()
         result = ask(admins[0])
     assert result.exit_code == 1
     assert "node 0 leads zookeeper and is not ready for requests yet\n" in result.output
-    assert result.output.count("etcd refuses writes that need room: its quota is reached\n") == 1
+    assert result.output.count("etcd refuses writes that need room: it is at or near its quota\n") == 1
+
+
+def test_an_alarm_that_a_client_raised_is_not_blamed_on_the_quota() -> None:
+    def status(node: int, admins: list[str]) -> Any:
+        said = with_etcd(status_of(node, admins), leader=2)
+        said["groups"][1]["door"] = {"alarm": 1, "raised_alarms": 1}
+        return said
+
+    with cluster(status) as admins:
+        result = ask(admins[0])
+    assert result.exit_code == 1
+    assert "etcdctl alarm list" in result.output and "quota" not in result.output
 
 
 def test_data_that_differs_is_said() -> None:

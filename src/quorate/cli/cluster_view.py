@@ -93,9 +93,13 @@ class ClusterView:
             for service, led in self.leaders().items()
             if led is not None and not led.ready
         ]
-        alarmed = {group.service for status in self.statuses() for group in status.groups if group.door.get("alarm")}
-        beyond = [f"{service} refuses writes that need room: its quota is reached" for service in sorted(alarmed)]
-        return full + waiting + beyond
+        alarms = {
+            _explain_alarm(group.service, by_client=bool(group.door.get("raised_alarms")))
+            for status in self.statuses()
+            for group in status.groups
+            if group.door.get("alarm")
+        }
+        return full + waiting + sorted(alarms)
 
     def differences(self) -> list[str]:
         """Between what nodes hold, for people: a sentence for each service."""
@@ -289,3 +293,9 @@ async def _answer_of(endpoint: Address, access: Access) -> tuple[Address, NodeSt
         except NoAnswer as no_client_port:
             raise NoAnswer(str(error)) from no_client_port
         return admin, (await fetch_status(admin, access, ANSWER_TIMEOUT_S)).status
+
+
+def _explain_alarm(service: str, *, by_client: bool) -> str:
+    if by_client:
+        return f"{service} refuses requests: a client raised an alarm (etcdctl alarm list, etcdctl alarm disarm)"
+    return f"{service} refuses writes that need room: it is at or near its quota"

@@ -223,6 +223,7 @@ class EtcdDoor:
             "watches": self._watching.count(),
             "leases_kept": self._leases.count(),
             "alarm": int(self._store.has_alarm(self._options.max_request_bytes) or bool(self._store.alarms)),
+            "raised_alarms": len(self._store.alarms),
         }
 
     def showcase(self) -> EtcdShowcase:
