@@ -23,6 +23,9 @@ from quorate.services.etcd.options import EtcdOptions
 from quorate.services.interface import DoorConfig
 from quorate.services.objects.auditing import audited
 from quorate.services.objects.http import HttpFront
+from quorate.services.zookeeper.auditing import Tap
+from tests.garbage import alive, without_collector
+from tests.net.grpc.bad_clients import until
 from tests.processes.cluster import eventually
 from tests.services.etcd.door_cluster import serving
 from tests.services.zookeeper.harness import Cluster, on_simulated_loop
@@ -211,6 +214,18 @@ def test_znodes(reads: bool, writes: bool) -> None:
 
     on_simulated_loop(work)
     wanted(notes, [get, children], expected)
+
+
+def test_an_audited_connection_is_freed_at_once() -> None:
+    async def work() -> None:
+        async with Cluster(audit=Notes(True, True)) as cluster:
+            with without_collector():
+                async with ZooKeeperClient(cluster.endpoints, Random(1)) as client:
+                    await client.create("/a", b"")
+                    assert alive(Tap)
+                await until(lambda: not alive(Tap), 20)
+
+    asyncio.run(work())
 
 
 def test_nobody_is_in_the_way_where_nobody_wants_to_know() -> None:

@@ -109,7 +109,7 @@ class _Wire(asyncio.Protocol):
         self._leave_entrance()
         self._entrance.turns.forget(self)
         self._entrance.certified.pop(self, None)
-        # They refer to each other, and a node frees no old cycles (`quorate.node.collector`).
+        # The connection above refers to this one, and a node frees no old cycles (`quorate.node.collector`).
         above, self._above = self._above, None
         if above is not None:
             above.connection_lost(exc)

@@ -2,6 +2,9 @@
 
 A collection takes about half a microsecond for each object that it looks at, and a store may have millions.  Nothing on
 the hot path makes reference cycles.  So the old generation is never collected, and the two young ones stay small.
+
+A cycle that lives long is therefore a leak.  Connections and calls must break theirs when they end.  The usual cause is
+an object that keeps an exception or a cancelled task: the traceback refers back to it.  `tests/garbage.py` tests that.
 """
 
 from __future__ import annotations

@@ -20,6 +20,7 @@ from quorate.net.http2.events import ResponseReceived, StreamReset
 from quorate.net.http2.headers import encode
 from quorate.net.http2.limits import Limits
 from quorate.net.newcomers import FIRST_BYTES
+from tests.garbage import alive, without_collector
 from tests.net.grpc.bad_clients import (
     EMPTY_SETTINGS,
     PORT,
@@ -176,6 +177,21 @@ def test_a_stream_on_http2_waits_for_its_reader_and_ends_with_him() -> None:
         await until(lambda: pages.closed == 2)
 
     world.misbehave(work)
+
+
+def test_a_request_whose_client_has_left_is_freed_at_once() -> None:
+    pages = Pages()
+
+    async def work() -> None:
+        async with bad_client() as client:
+            ask(client, "/slow")
+            await settle()
+            assert alive(plain._Exchange)
+        await settle()
+        assert not alive(plain._Exchange)
+
+    with without_collector():
+        World(http=pages.http).misbehave(work)
 
 
 def test_one_connection_has_a_hundred_requests_at_a_time() -> None:

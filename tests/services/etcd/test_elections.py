@@ -14,6 +14,8 @@ import pytest
 
 from quorate.services.etcd import elections
 from quorate.services.etcd import etcd_pb2 as pb
+from quorate.services.etcd.inner_calls import InnerClient
+from tests.garbage import alive, without_collector
 from tests.processes.cluster import eventually
 from tests.services.etcd.door_cluster import Doors, serving
 from tests.services.etcd.peer import Peer
@@ -88,6 +90,17 @@ def test_who_goes_away_while_it_waits_leaves_its_place(doors: Doors) -> None:
     wait_in_line(doors, 2)
     unlock(doors, first.key)
     assert keys(doors) == [third.result().key]
+
+
+def test_calls_that_were_cancelled_or_failed_are_freed_at_once(doors: Doors) -> None:
+    lock(doors, grant(doors)).result()
+    with without_collector():
+        second = lock(doors, grant(doors))
+        wait_in_line(doors, 2)
+        assert alive(InnerClient)
+        second.cancel()
+        assert "lease not found" in said(lock(doors, 77).result)[1]
+        eventually(lambda: not alive(InnerClient), "the calls are freed")
 
 
 def test_the_end_of_a_lease_gives_the_lock_to_the_next_and_fails_who_waits_under_it(doors: Doors) -> None:

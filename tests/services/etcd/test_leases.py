@@ -107,8 +107,10 @@ def wait_some_ticks(doors: Doors) -> None:
 def leader_unheard(doors: Doors) -> Iterator[None]:
     """Followers get no confirmations within the block."""
     doors.pull(doors.cluster.cut.add, 0)
-    yield
-    doors.pull(doors.cluster.cut.clear)
+    try:
+        yield
+    finally:
+        doors.pull(doors.cluster.cut.clear)
 
 
 @pytest.fixture

@@ -131,7 +131,8 @@ class PlainRequests:
         self._http.unsent.note(self, held)
 
     def _forget(self, stream_id: int) -> None:
-        del self._exchanges[stream_id]
+        # The task keeps its error, whose traceback refers to the exchange: that would be a cycle.
+        self._exchanges.pop(stream_id).answering = None
         self._account()
 
     def _answer(self, stream_id: int, exchange: _Exchange, refusal: Answer | None) -> None:

@@ -108,8 +108,10 @@ class _Handler:
         self._client.writable()
 
     def closed(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
+        # The task keeps its CancelledError, whose traceback refers to this handler: that would be a cycle.
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
 
 
 def _raise_what_it_raised(task: asyncio.Task[None]) -> None:

@@ -34,7 +34,10 @@ class InnerClient:
         """A unary method.  Raises Failed."""
         call = _Asked(self._call)
         self._begin(path, request, call)
-        return kind.FromString(await call.answer)
+        answer = await call.answer
+        if isinstance(answer, str):
+            raise Failed(Code.UNKNOWN, answer)
+        return kind.FromString(answer)
 
     def tell(self, path: str, request: Message) -> None:
         """As `ask`, where nobody waits for the answer."""
@@ -120,7 +123,8 @@ class _Asked(_Inner):
 
     def __init__(self, by: Call) -> None:
         super().__init__(by)
-        self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self.answer: asyncio.Future[bytes | str] = asyncio.get_running_loop().create_future()
+        """The response, or the text of the error.  An exception's traceback would refer to this call, in a cycle."""
         self.answer.add_done_callback(self._end)
 
     def _end(self, _: object) -> None:
@@ -132,7 +136,7 @@ class _Asked(_Inner):
 
     def fail(self, code: Code, message: str) -> None:
         if not self.answer.done():
-            self.answer.set_exception(Failed(Code.UNKNOWN, message))
+            self.answer.set_result(message)
 
 
 class _Streamed(_Inner):
@@ -144,14 +148,14 @@ class _Streamed(_Inner):
         self._unsent_bytes = 0
         self.was_full = False
         """The method has seen that much waits, and is owed a `writable`."""
-        self._end: Failed | None = None
+        self._error: str | None = None
         self._woken: asyncio.Future[None] | None = None
 
     async def next(self) -> bytes:
         """Raises Failed once the method has ended the call."""
         while not self._messages:
-            if self._end is not None:
-                raise self._end
+            if self._error is not None:
+                raise Failed(Code.UNKNOWN, self._error)
             self._woken = asyncio.get_running_loop().create_future()
             await self._woken
         message = self._messages.popleft()
@@ -165,7 +169,7 @@ class _Streamed(_Inner):
 
     def fail(self, code: Code, message: str) -> None:
         self.is_over = True
-        self._end = Failed(Code.UNKNOWN, message)
+        self._error = message
         self._wake()
 
     def _wake(self) -> None:

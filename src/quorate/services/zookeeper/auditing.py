@@ -65,13 +65,15 @@ class Tap(asyncio.Protocol):
     def __init__(self, connection: Connection, audit: Audit) -> None:
         self._connection = connection
         self._audit = audit
+        self._heard: _Heard
         self._wanted = {**(READS if audit.reads else {}), **(WRITES if audit.writes else {})}
         self._requests, self._replies = _Frames(), _Frames()
         self._unanswered: deque[tuple[str, object] | None] = deque()
         """(operation, paths) of each request; None where nobody wants to know."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._connection.connection_made(cast(asyncio.Transport, _Heard(transport, self._hear)))
+        self._heard = _Heard(transport, self._hear)
+        self._connection.connection_made(cast(asyncio.Transport, self._heard))
 
     def data_received(self, data: bytes) -> None:
         for frame in self._requests.feed(data):
@@ -97,6 +99,7 @@ class Tap(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._connection.connection_lost(exc)
+        self._heard.hear = lambda data: None  # breaks the reference cycle
         for asked in self._unanswered:
             if asked is not None:
                 self._note(asked, "unknown: the connection ended")
@@ -116,14 +119,14 @@ class _Heard:
 
     def __init__(self, transport: asyncio.BaseTransport, hear: Callable[[bytes], None]) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._hear = hear
+        self.hear = hear
 
     def write(self, data: bytes) -> None:
-        self._hear(data)
+        self.hear(data)
         self._transport.write(data)
 
     def writelines(self, parts: Sequence[bytes]) -> None:
-        self._hear(b"".join(parts))
+        self.hear(b"".join(parts))
         self._transport.writelines(parts)
 
     def __getattr__(self, name: str) -> Any:

@@ -7,7 +7,8 @@ node: after a barrier it is known here, or there was none.
 Requests for one lease that come while the leader is asked about it wait for the next question together: if each began
 a new one, a client that sends without pause would never be answered.
 
-A request that is forbidden or malformed ends the call, after the requests before it are answered, as in etcd.
+A request that is forbidden or cannot be decoded ends the call, after the requests before it are answered, as in etcd.
+One that exceeds a limit ends the call at once.
 
 However many are answered by one word of the leader's, a turn of the loop sends ANSWERS_AT_ONCE of them.
 """
