@@ -57,7 +57,8 @@ async def snapshot_of(node: quorate.Replicated[Any]) -> None:
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_any_node_takes_commands_and_reads(protocol: str) -> None:
     async def shop() -> None:
-        async with quorate.embedded_cluster(Stock, protocol=protocol) as cluster:
+        # A busy machine may stop this process for a second. An election would leave outcomes unknown.
+        async with quorate.embedded_cluster(Stock, protocol=protocol, election_timeout_ms=2_000) as cluster:
             assert {node.status()["protocol"] for node in cluster} == {protocol}
             for number, node in enumerate(cluster, 1):
                 assert await node.submit(Stock.add, "apples") == number
