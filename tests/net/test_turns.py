@@ -129,6 +129,17 @@ def test_a_crowd_that_is_new_delays_nobody_else() -> None:
     assert loop.all_served.count(("new", 1)) == 20 and all(client.is_read for client in crowd)
 
 
+def test_new_clients_get_as_much_time_as_connected_ones_that_fill_every_turn() -> None:
+    loop = Loop()
+    for _ in range(20):
+        Client(loop, "connected").bring(b"x")
+    for _ in range(20):
+        client = Client(loop, "new")
+        client.is_new = True
+        client.bring(b"x")
+    assert loop.turn().count(("new", 1)) >= 4
+
+
 def test_who_is_new_does_not_wait_for_all_who_bring_much() -> None:
     loop = Loop()
     for _ in range(20):

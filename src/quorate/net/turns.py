@@ -25,7 +25,8 @@ SHARE_BYTES: Final = range(512, 64 << 10)
 TURN_S: Final = 0.004
 """For input that comes, or twice that; and as much again for the little that had waited."""
 HEAVY_TURN_S: Final = 0.001
-"""For who had brought more, while others bring little: a write of theirs takes several turns.  And for who is new."""
+"""For clients that brought more, while others bring little: a write of theirs takes several turns.  Also for new
+clients, unless the connected ones have a backlog too."""
 
 
 CLOSED_AT_ONCE: Final = 50
@@ -192,7 +193,8 @@ class Turns:
         if self._late or self._new or self._heavy:
             self._schedule()
             self._hand_out(self._late, TURN_S)
-            self._hand_out(self._new, HEAVY_TURN_S)
+            # While connected clients fill every turn, a short time would starve the new ones.
+            self._hand_out(self._new, TURN_S if self._late else HEAVY_TURN_S)
             self._hand_out(self._heavy, TURN_S if alone else HEAVY_TURN_S)
 
     def _hand_out(self, waiting: dict[Client, _Backlog], time_s: float) -> None:
