@@ -26,7 +26,6 @@ from quorate.services.objects.http import HttpFront
 from quorate.services.zookeeper.auditing import Tap
 from tests.garbage import alive, without_collector
 from tests.net.grpc.bad_clients import until
-from tests.processes.cluster import eventually
 from tests.services.etcd.door_cluster import serving
 from tests.services.zookeeper.harness import Cluster, on_simulated_loop
 
@@ -228,7 +227,12 @@ def test_an_audited_connection_is_freed_at_once() -> None:
     asyncio.run(work())
 
 
-def test_nobody_is_in_the_way_where_nobody_wants_to_know() -> None:
-    with serving() as doors:
-        doors.ask("/etcdserverpb.KV/Put", pb.PutRequest(key=b"a"), pb.PutResponse)
-        eventually(lambda: doors.cluster.position == 1, "it is applied")
+def test_a_connection_has_no_tap_without_an_audit() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            with without_collector():
+                async with ZooKeeperClient(cluster.endpoints, Random(1)) as client:
+                    await client.create("/a", b"")
+                    assert not alive(Tap)
+
+    asyncio.run(work())

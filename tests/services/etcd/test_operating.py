@@ -132,6 +132,7 @@ def alarm(doors: Doors, action: str, kind: str = "NONE", member: int = 0) -> lis
 
 def test_an_alarm_raised_by_hand_stops_writes_until_it_is_disarmed(doors: Doors) -> None:
     assert alarm(doors, "ACTIVATE", "NOSPACE", 7) == alarm(doors, "GET") == [(7, pb.NOSPACE)]
+    assert doors.pull(doors.cluster.nodes[0].door.summary)["raised_alarms"] == 1
     assert said(lambda: doors.ask(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)) == EtcdError.NO_SPACE.message
     doors.ask(DELETE, pb.DeleteRangeRequest(key=b"k"), pb.DeleteRangeResponse)
     assert alarm(doors, "DEACTIVATE", "NOSPACE", 8) == []
