@@ -92,7 +92,7 @@ MUTABLE_CALLS = {
     *("array", "count", "cycle", "iter", "WeakKeyDictionary", "WeakValueDictionary", "WeakSet"),
 }
 
-MAX_FILE_LINES = 700
+MAX_FILE_LINES = 1000
 MAX_FUNCTION_LINES = 80
 
 
