@@ -33,6 +33,7 @@ if TYPE_CHECKING:
         QuorateError,
         Refused,
         StateMachineFailed,
+        Unavailable,
     )
     from quorate.objects.object import Object
     from quorate.objects.transaction import Transaction, transaction
@@ -59,6 +60,7 @@ _HOMES = MappingProxyType(
                 ),
                 *("InvalidState", "LeadershipLost", "LockLost", "NodeStopped", "NotAcquired", "OutcomeUnknown"),
                 *("ObjectError", "ObjectExists", "ObjectNotFound", "QuorateError", "Refused", "StateMachineFailed"),
+                "Unavailable",
             ),
             "quorate.errors",
         ),
@@ -124,6 +126,7 @@ __all__ = [
     "StateMachine",
     "StateMachineFailed",
     "Transaction",
+    "Unavailable",
     "command",
     "embedded_cluster",
     "transaction",

@@ -2,6 +2,7 @@
 
 QuorateError
   Refused               certainly not done, and never will be: it may be tried again
+    Unavailable         no server could be reached, or the cluster has no leader (not a TimeoutError)
     NotAcquired         a lock, a permit or a leadership was not to be had within the time limit (also a TimeoutError)
     QueueEmpty          no job came within the time limit (also a queue.Empty)
     Conflict            a condition did not hold: the key is there, is missing, or has changed
@@ -37,6 +38,14 @@ class QuorateError(Exception):
 
 class Refused(QuorateError):
     """Certainly not done, and never will be.  It may be tried again."""
+
+
+class Unavailable(Refused):
+    """The cluster could not serve the request in time: no server was reachable, or there was no leader.
+
+    The request had no effect and can be retried.  This is deliberately not a `TimeoutError`, so that code which handles
+    `NotAcquired` or `QueueEmpty` does not mistake an outage for a busy lock or an empty queue.
+    """
 
 
 class NotAcquired(Refused, TimeoutError):

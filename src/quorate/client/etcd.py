@@ -26,7 +26,16 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from quorate.client.etcd_errors import ClientClosed, EtcdClientError, NotDone, OutcomeUnknown, error_for, is_in_trouble
+from quorate.client.etcd_errors import (
+    ClientClosed,
+    EtcdClientError,
+    NotDone,
+    OutcomeUnknown,
+    Unavailable,
+    error_for,
+    is_in_trouble,
+    not_done,
+)
 from quorate.client.etcd_leases import KeepAlives
 from quorate.client.etcd_users import User, wants_token
 from quorate.client.etcd_watches import Watch, Watches
@@ -203,8 +212,11 @@ class EtcdClient:
             try:
                 return await ask(question)
             except OutcomeUnknown as error:
-                if not error.is_transient or loop.time() >= until_s:
+                if not error.is_transient:
                     raise
+                if loop.time() >= until_s:
+                    # A read has no effect, so there is no outcome to be unsure about.
+                    raise Unavailable(str(error), error.error) from error
 
     def compact(self, request: CompactionRequest) -> Coroutine[Any, Any, CompactionResponse]:
         return self.call("KV/Compact", request, CompactionResponse)
@@ -294,10 +306,10 @@ class EtcdClient:
         except GrpcError as error:
             if is_in_trouble(error):
                 self._leave(link, error.message)
-            raise NotDone(f"{what}: no token: {error.message}", error_for(error, what).error) from error
+            raise not_done(f"{what}: no token: {error.message}", error_for(error, what).error) from error
 
     async def _connected(self, what: str, until_s: float) -> _Link:
-        """Raises NotDone where there is no connection in time."""
+        """Raises Unavailable if there is no connection in time."""
         self.start()
         if not self.connections:
             until_s = min(until_s, asyncio.get_running_loop().time() + self._first_limit_s)
@@ -307,11 +319,11 @@ class EtcdClient:
                     await self._linked.wait()
         except TimeoutError:
             if not self.connections and self._first_limit_s < inf:
-                raise NotDone(
+                raise Unavailable(
                     f"no server answers: {self._no_link_because}. Is this the address of a cluster that runs? "
                     "`quorate up` starts one on this machine"
                 ) from None
-            raise NotDone(f"{what}: no connection within {self._timeout_s:g} s: {self._no_link_because}") from None
+            raise Unavailable(f"{what}: no connection within {self._timeout_s:g} s: {self._no_link_because}") from None
         if self._closed or self._link is None:
             raise ClientClosed(f"{what}: the client is closed")
         return self._link

@@ -2,6 +2,7 @@
 
 EtcdClientError
   NotDone           the request certainly was not done, and will not be
+    Unavailable     because no server was reachable, or the server had no leader or was overloaded
     ClientClosed
   OutcomeUnknown    it may have been done, or may yet be: only the caller can know whether to ask again.  With `error`
                     ANSWER_TOO_LARGE it was done.
@@ -36,6 +37,10 @@ class NotDone(EtcdClientError, errors.Refused):
     """Certainly not done."""
 
 
+class Unavailable(NotDone, errors.Unavailable):
+    """The request was not executed because of an outage.  It can be retried."""
+
+
 class ClientClosed(NotDone, errors.ClientClosed):
     """The client was closed before it asked."""
 
@@ -68,7 +73,13 @@ def error_for(error: GrpcError, what: str) -> EtcdClientError:
     known = _BY_STATUS.get((error.code, error.message))
     text = f"{what}: {error.message}"
     certain = isinstance(error, NotSentError) or (known is not None and known not in DOUBTFUL)
-    return NotDone(text, known) if certain else OutcomeUnknown(text, known)
+    return not_done(text, known) if certain else OutcomeUnknown(text, known)
+
+
+def not_done(message: str, error: EtcdError | None) -> NotDone:
+    """Return the error for a request that was not executed: `Unavailable` if the cause is transient."""
+    refusal = NotDone(message, error)
+    return Unavailable(message, error) if refusal.is_transient else refusal
 
 
 def is_in_trouble(error: GrpcError) -> bool:

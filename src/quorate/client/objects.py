@@ -31,7 +31,7 @@ from quorate.errors import (
     ObjectNotFound,
     OutcomeUnknown,
     QuorateError,
-    Refused,
+    Unavailable,
 )
 from quorate.net.http1.client import NOT_SENT, HttpClient, Response
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
@@ -67,7 +67,7 @@ PROBLEMS: Final[Mapping[str, type[QuorateError]]] = MappingProxyType(
         "failed": CallFailed,
         "too_long": CallFailed,
         "conflict": Conflict,
-        "unavailable": Refused,
+        "unavailable": Unavailable,
         "unknown": OutcomeUnknown,
     }
 )
@@ -250,7 +250,7 @@ class AsyncObjects:
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._timeout_s
         request, tries, pause_s = self._new_request(), 0, FIRST_PAUSE_S
-        last: QuorateError = Refused("no node could be asked in time")
+        last: QuorateError = Unavailable("no node could be asked in time")
         may_be_done = False
         # Another try in the last moments could only make a certain answer an uncertain one.
         while (left_s := deadline_s - loop.time()) > (self._margin_s if tries else 0):
@@ -273,7 +273,7 @@ class AsyncObjects:
                         self._asking.remove(limit)
                         doubt.cancel()
             except OSError as error:  # a TimeoutError too
-                last = Refused(f"{node.host}: {str(error) or 'no answer'}")
+                last = Unavailable(f"{node.host}: {str(error) or 'no answer'}")
                 was_sent = error.__context__ is None or NOT_SENT not in error.__context__.args
                 may_be_done |= was_sent and not isinstance(error, ConnectionRefusedError)
             else:

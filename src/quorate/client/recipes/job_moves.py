@@ -24,7 +24,7 @@ from quorate.client.recipes.job import AsyncJob, Record, Rules, move, place_of
 from quorate.client.session import SESSIONS
 from quorate.client.together import Together
 from quorate.client.values import end_of_prefix, key_text
-from quorate.errors import Refused
+from quorate.errors import Refused, Unavailable
 
 LOG: Final = logging.getLogger("quorate.client.queue")
 CHANGE_BYTES: Final = 1 << 20
@@ -83,7 +83,8 @@ class Intake:
                 return (await self._core.etcd.range(RangeRequest(key=self._root))).header.revision
             except EtcdClientError as error:
                 if not error.is_transient or loop.time() >= until_s:
-                    raise Refused(f"no job was put: {error}") from error
+                    kind = Unavailable if error.is_transient else Refused
+                    raise kind(f"no job was put: {error}") from error
             await asyncio.sleep(RETRY_DELAY_S)
 
 
