@@ -118,8 +118,8 @@ MUTANTS: Final = (
         "it has the object from last time, and runs the next call on that, whoever has changed it since",
         Change(
             "quorate.services.objects.works",
-            "elif revision and left[1] == revision:",
-            "elif revision:",
+            "cached is not None and cached[0] == row[0]:",
+            "cached is not None:",
         ),
     ),
     _mutant(

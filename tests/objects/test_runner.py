@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import json
 import sys
 import threading
@@ -96,6 +97,28 @@ class Alarm(quorate.Object):
         return object()
 
 
+class Page(quorate.Object):
+    edits: int = 0
+
+    def edit(self) -> None:
+        self.edits += 1
+
+    def edit_and_read_revision(self, how: str) -> int:
+        self.edits += 1
+        self.later().call(Page.edit, self.key)
+        if how == "catch":
+            try:
+                return self.revision
+            except BaseException:
+                return -1
+        return copy.deepcopy(self).revision if how == "copy" else self.revision
+
+
+@quorate.transaction
+async def edit_page(t: quorate.Transaction, how: str) -> int:
+    return (await t.get(Page, "a")).edit_and_read_revision(how)
+
+
 @quorate.transaction
 async def swap(t: quorate.Transaction, one: str, other: str) -> list[int]:
     alarms = await asyncio.gather(t.get(Alarm, one), t.get(Alarm, other), t.get(Alarm, one))
@@ -110,6 +133,7 @@ class Node:
     def __init__(self, code: Code) -> None:
         self.heard: asyncio.Queue[FromWorker] = asyncio.Queue()
         self.posted: list[Send] = []
+        self._cache_tags: dict[ObjectName, int] = {}
         self.worker = InlineWorker(code, World(lambda: 1_000_000, Random(1).getrandbits, self._post))
 
     async def _post(self, send: Send) -> int:
@@ -121,8 +145,9 @@ class Node:
         return await self.heard.get()
 
     async def call(self, target: ObjectName, *calls: Call, revision: int = 0, state: bytes | None = None) -> CallsDone:
-        done = await self.ask(Calls(1, target, revision, state, calls))
+        done = await self.ask(Calls(1, target, revision, state, calls, self._cache_tags.get(target, 0)))
         assert isinstance(done, CallsDone)
+        self._cache_tags[target] = done.cache_tag
         return done
 
     async def run(self, transaction: str, states: dict[ObjectName, bytes], **arguments: Any) -> RunDone:
@@ -203,6 +228,41 @@ def test_a_wrong_call_is_told_what_is_right(shop: Code, target: ObjectName, aske
         assert told in result.problem.message
 
     play(scene, shop)
+
+
+def test_cached_state_of_another_execution_is_not_used() -> None:
+    async def scene(node: Node) -> None:
+        work = Calls(1, ObjectName("page", "a"), 0, None, (call("edit"),))
+        committed = await node.ask(work)
+        await node.ask(work)
+        assert (await node.ask(Calls(2, work.target, 1, None, work.calls, committed.cache_tag))).needs_state
+
+    play(scene, Code([Page]))
+
+
+@pytest.mark.parametrize("how", ["plain", "catch", "copy"])
+def test_code_never_sees_a_revision_that_is_not_assigned_yet(how: str) -> None:
+    async def scene(node: Node) -> None:
+        page, read = ObjectName("page", "a"), call("edit_and_read_revision", how=how)
+        done = await node.call(page, read, call("edit"), read, call("edit"))
+        assert [result.answer for result in done.results] == [b"0", b"null"]
+        after = await node.call(page, call(""), call("edit"), revision=7)
+        assert (after.results[0].answer, after.results[1].later) == (b'{"edits":2}', ())
+        assert (await node.call(page, read, revision=8)).results[0].answer == b"8"
+
+        pipelined = Run(2, "edit_page", read.arguments, states=(State(2, page, None, done.state),))
+        assert await node.ask(pipelined) == RunDone(2, needs_revision=True)
+
+    play(scene, Code([Page, edit_page]))
+
+
+@pytest.mark.parametrize("method", ["quiet", "ring"])
+def test_batch_ends_before_a_task_that_it_cancelled_or_rescheduled(method: str) -> None:
+    async def scene(node: Node) -> None:
+        tasks = [Call("beep", b"", task_name=name) for name in ("other", "again")]
+        assert len((await node.call(ObjectName("alarm", "a"), call(method), *tasks)).results) == 2
+
+    play(scene, Code([Alarm]))
 
 
 def test_a_thread_that_a_method_leaves_changes_nothing() -> None:

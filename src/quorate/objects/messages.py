@@ -71,6 +71,8 @@ class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A JSON object."""
     request: str = ""
     """The request's id."""
+    task_name: str = ""
+    """Set if this call is a task that the target object scheduled under a name, which lets the object cancel it."""
 
 
 class Calls(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="calls"):
@@ -81,8 +83,10 @@ class Calls(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="calls")
     revision: int
     """Of the state; 0 where the object was never written."""
     state: bytes | None
-    """None: it is what the worker's last calls of this object left, or there is none (`revision` 0)."""
+    """None if the worker should use its cached state (`cache_tag`), or if the object does not exist (`revision` 0)."""
     calls: tuple[Call, ...]
+    cache_tag: int = 0
+    """The `CallsDone.cache_tag` of the execution that produced the state to use."""
 
 
 class Called(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -97,10 +101,12 @@ class Called(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class CallsDone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="calls_done"):
-    """An answer for each call."""
+    """The results of a batch of calls."""
 
     work: int
     results: tuple[Called, ...]
+    """In the order of the calls.  The worker stops before a call that needs the earlier ones to be committed first, so
+    there may be fewer results than calls.  The node sends the remaining calls again after the commit."""
     state: bytes | None = None
     """After the last of them; None where nothing has changed."""
     needs_state: bool = False
@@ -109,6 +115,9 @@ class CallsDone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="cal
     """Nothing was done: one of the calls took too long, or too much memory, and the process was ended.  The node has
     each of them run alone then, so that only the culprit's caller is told."""
     took_s: float = 0.0
+    cache_tag: int = 0
+    """Identifies the state that this execution left in the worker's cache; 0 if it left none.  One work item can be
+    executed more than once, with different results, so the work number cannot identify that state."""
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="read"):
@@ -123,7 +132,8 @@ class State(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="state")
 
     work: int
     target: ObjectName
-    revision: int
+    revision: int | None
+    """None if the commit that wrote this state is still in flight, so that its revision is not assigned yet."""
     state: bytes | None
 
 
@@ -155,6 +165,8 @@ class RunDone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="run_d
     later: tuple[Later, ...] = ()
     unread: tuple[ObjectName, ...] = ()
     """It was given these states, and had no use for them."""
+    needs_revision: bool = False
+    """The transaction was abandoned because it read a revision that is not assigned yet (`State.revision`)."""
 
 
 class Stop(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="stop"):

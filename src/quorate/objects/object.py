@@ -21,6 +21,27 @@ def name_in_urls(name: str) -> str:
     return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", name).lower()
 
 
+class RevisionNotAssigned(BaseException):
+    """Abandons a method or transaction that reads a `PendingRevision`.  Callers never see this exception."""
+
+
+class PendingRevision:
+    """Placeholder for the revision of a state that is not committed yet.
+
+    The store assigns a revision when it applies a commit, but batching and pipelining run code before that.  Code that
+    reads the placeholder is abandoned, and runs again after the commit.  Other code keeps the benefit of batching.
+    """
+
+    __slots__ = ("was_read",)
+
+    def __init__(self) -> None:
+        self.was_read = False
+        """Checked by the worker, because user code can catch `RevisionNotAssigned`."""
+
+    def __deepcopy__(self, memo: object) -> PendingRevision:
+        return self
+
+
 @dataclass_transform(kw_only_default=True, eq_default=False)
 class Object:
     """Base of a class whose instances are replicated.
@@ -47,7 +68,7 @@ class Object:
     __slots__ = ("__dict__", "__weakref__", "_asked", "_key", "_revision")
 
     _key: str
-    _revision: int
+    _revision: int | PendingRevision
     _asked: list[Asked]
     _quorate_version: ClassVar[int] = 1
 
@@ -83,8 +104,16 @@ class Object:
 
     @property
     def revision(self) -> int:
-        """Grows with each change; 0 where the object was never written."""
-        return self._revision
+        """The revision of the last committed change to this object, or 0 if the object does not exist.
+
+        It increases with every change, though not always by one, and equals the `ETag` that a GET returns.  Inside a
+        method or transaction it is the revision of the state on which that call started.
+        """
+        revision = self._revision
+        if isinstance(revision, PendingRevision):
+            revision.was_read = True
+            raise RevisionNotAssigned
+        return revision
 
     def later(self, after_s: float = 0.0, name: str = "") -> Later:
         """Ask for something at a time to come: `self.later(60).call(Stock.add, "apples", 3)`.

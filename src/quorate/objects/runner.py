@@ -38,7 +38,7 @@ from quorate.objects.messages import (
     Stop,
     ToWorker,
 )
-from quorate.objects.object import Object, asked_by
+from quorate.objects.object import Object, PendingRevision, RevisionNotAssigned, asked_by
 from quorate.objects.problems import invalid, problem_of, unknown
 from quorate.objects.transaction import Transaction
 
@@ -62,16 +62,19 @@ class World:
     """Makes an HTTP request; gives the answer's status, 0 where none came."""
     at_work: Callable[[int, int], None] = lambda work, call: None
     """Told of each piece of work, and which of its calls it is, before user code runs for it, and 0 after that."""
+    clock_s: Callable[[], float] = time.perf_counter
+    """A monotonic clock that measures how long calls take."""
 
 
 class _Held:
     """An instance, and its state as it is written."""
 
-    __slots__ = ("data", "now")
+    __slots__ = ("cache_tag", "data", "now")
 
     def __init__(self, now: Object, data: bytes) -> None:
         self.now = now
         self.data = data
+        self.cache_tag = 0
 
 
 class Runner:
@@ -83,6 +86,8 @@ class Runner:
         self._tell = tell
         self._held: dict[ObjectName, _Held] = {}
         self._held_bytes = 0
+        self._last_cache_tag = world.random_bits(62)
+        """Starts at a random value, so that the tags of different worker processes do not collide."""
         self._running: dict[int, asyncio.Task[None]] = {}
         self._reading: dict[tuple[int, ObjectName], asyncio.Future[State]] = {}
         self.was_short_of_memory = False
@@ -130,21 +135,43 @@ class Runner:
         kind = self._code.kinds.get(calls.target.kind)
         if kind is None:
             return _refused(calls, unknown(f"there is no class {calls.target.kind}", self._code.kinds))
-        began_s = time.perf_counter()
+        began_s = self._world.clock_s()
         try:
             self._world.at_work(calls.work, 0)
             held = self._find(kind, calls)
             if held is None:
                 return CallsDone(calls.work, (), needs_state=True)
-            results = []
-            for number, call in enumerate(calls.calls):
-                self._world.at_work(calls.work, number)  # each has the whole limit
-                results.append(self._call(kind, calls.target, held, call))
+            results = self._run_batch(kind, calls, held)
         except (Misfit, ObjectError, TooLarge, Unfit) as error:
             return _refused(calls, problem_of(error, kind.made.__name__))
+        held.cache_tag = self._last_cache_tag = self._last_cache_tag + 1
         self._keep(calls.target, held)
         state = held.data if any(result.has_changed for result in results) else None
-        return CallsDone(calls.work, tuple(results), state, took_s=time.perf_counter() - began_s)
+        took_s = self._world.clock_s() - began_s
+        return CallsDone(calls.work, tuple(results), state, took_s=took_s, cache_tag=held.cache_tag)
+
+    def _run_batch(self, kind: Kind[Any], calls: Calls, held: _Held) -> list[Called]:
+        """Run the longest prefix of the batch that behaves as if each call were committed before the next one.
+
+        A call can observe two effects of a commit besides the state: the new revision, and the cancellation of its own
+        task.  The batch ends before such a call.  The first call always runs.
+        """
+        results: list[Called] = []
+        revision: int | PendingRevision = calls.revision
+        replaced_tasks: set[str] = set()
+        for number, call in enumerate(calls.calls):
+            if call.task_name and call.task_name in replaced_tasks:
+                break
+            self._world.at_work(calls.work, number)  # each has the whole limit
+            called = self._call(kind, calls.target, held, call, revision)
+            if called is None:
+                break
+            results.append(called)
+            if called.has_changed and isinstance(revision, int):
+                revision = PendingRevision()
+            if called.later:
+                replaced_tasks.update([later.name for later in called.later])
+        return results
 
     def _find(self, kind: Kind[Any], calls: Calls) -> _Held | None:
         """None where the node has to send the state.  Raises Misfit and ObjectNotFound."""
@@ -152,9 +179,7 @@ class Runner:
         if held is not None:
             self._held_bytes -= len(held.data)
         if calls.state is None and calls.revision:
-            if held is not None:
-                held.now._revision = calls.revision
-            return held
+            return held if held is not None and held.cache_tag == calls.cache_tag else None
         if calls.state is not None:
             now = kind.read(calls.target.key, calls.revision, calls.state)
         elif kind.has_defaults:
@@ -170,7 +195,10 @@ class Runner:
             oldest = next(iter(self._held))
             self._held_bytes -= len(self._held.pop(oldest).data)
 
-    def _call(self, kind: Kind[Any], target: ObjectName, held: _Held, call: Call) -> Called:
+    def _call(
+        self, kind: Kind[Any], target: ObjectName, held: _Held, call: Call, revision: int | PendingRevision
+    ) -> Called | None:
+        """Run one call.  Return None, and leave the state unchanged, if the call read a pending revision."""
         if not call.method:
             try:
                 return Called(kind.as_json(held.now))
@@ -185,28 +213,34 @@ class Runner:
             args, kwargs = method.read(call.arguments)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             return Called(problem=invalid(error, what, method))
+        held.now._revision = revision
         threads, references = threading.active_count(), sys.getrefcount(held.now)
         try:
             answer = method.answer(method.run(held.now, *args, **kwargs))
             data = kind.write(held.now)
             asked = asked_by(held.now)
+            if isinstance(revision, PendingRevision) and revision.was_read:
+                raise RevisionNotAssigned  # the method caught the first one
         except BaseException as error:  # of the user's code, which may even say sys.exit()
+            if isinstance(revision, PendingRevision) and revision.was_read:
+                held.now = kind.read(target.key, 0, held.data)
+                return None
             is_crowded = isinstance(error, MemoryError) and bool(self._held)
             if not is_crowded:
                 self._show(error, f"{what} of {target.key!r}")
-            held.now = kind.read(target.key, held.now.revision, held.data)
+            held.now = kind.read(target.key, 0, held.data)
             if is_crowded:
                 # What is kept of other objects may have been in the way.
                 traceback.clear_frames(error.__traceback__)
                 self._held, self._held_bytes = {}, 0
-                return self._call(kind, target, held, call)
+                return self._call(kind, target, held, call, revision)
             return Called(problem=problem_of(error, what))
         has_changed = data != held.data
         held.data = data
         if threading.active_count() > threads or sys.getrefcount(held.now) > references:
             # A thread that the method has left may change its object any time, as may who finds it in a global dict.
             # Nobody shall see that.
-            held.now = kind.read(target.key, held.now.revision, data)
+            held.now = kind.read(target.key, 0, data)
         return Called(answer, None, has_changed, self._dated(asked) if asked else ())
 
     def _dated(self, asked: list[Asked]) -> tuple[Later, ...]:
@@ -227,15 +261,19 @@ class Runner:
             self._tell(RunDone(run.work, problem=invalid(error, run.transaction, function)))
             return
         known = {state.target: state for state in run.states}
-        transaction = Transaction(partial(self._read, run.work, known), self._new_key)
+        pending = PendingRevision()
+        transaction = Transaction(partial(self._read, run.work, known), self._new_key, pending)
         try:
             answer = function.answer(await function.run(transaction, *args, **kwargs))
             done = RunDone(run.work, answer, None, transaction.writes(), self._dated(transaction.asked()))
         except BaseException as error:  # as above
             if isinstance(error, asyncio.CancelledError) and self._running.get(run.work) is not asyncio.current_task():
                 raise  # nobody waits for it
-            self._show(error, run.transaction)
+            if not pending.was_read:
+                self._show(error, run.transaction)
             done = RunDone(run.work, problem=problem_of(error, run.transaction))
+        if pending.was_read:
+            done = RunDone(run.work, needs_revision=True)
         unread = tuple([state.target for state in run.states if not transaction.has_seen(state.target)])
         self._tell(msgspec.structs.replace(done, unread=unread) if unread else done)
 

@@ -12,7 +12,7 @@ from quorate.errors import ObjectExists, ObjectNotFound
 from quorate.objects.asking import Asked, Later, checked_key
 from quorate.objects.kinds import Kind, kind_of
 from quorate.objects.messages import ObjectName, State, Write
-from quorate.objects.object import Object, asked_by
+from quorate.objects.object import Object, PendingRevision, asked_by
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -47,7 +47,8 @@ def is_transaction(function: object) -> bool:
 class Transaction:
     """The objects that one run of a transaction has seen.  What it changes of them is committed when it returns."""
 
-    def __init__(self, read: Reader, new_key: Callable[[], str]) -> None:
+    def __init__(self, read: Reader, new_key: Callable[[], str], pending: PendingRevision) -> None:
+        self._pending = pending
         self._read = read
         self._new_key = new_key
         self._seen: dict[ObjectName, _Seen] = {}
@@ -94,7 +95,7 @@ class Transaction:
         if name not in self._seen:
             state = await self._read(name)
             # Another task of the transaction may have asked for the same one.
-            self._seen.setdefault(name, _Seen(found, name, state))
+            self._seen.setdefault(name, _Seen(found, name, state, self._pending))
         return self._seen[name]
 
     def writes(self) -> tuple[Write, ...]:
@@ -119,12 +120,14 @@ class Transaction:
 class _Seen:
     """One object."""
 
-    def __init__(self, kind: Kind[Any], name: ObjectName, state: State) -> None:
+    def __init__(self, kind: Kind[Any], name: ObjectName, state: State, pending: PendingRevision) -> None:
         self.kind = kind
         self.name = name
         self.written = state.state
         self.is_there = state.state is not None
-        self.now = None if state.state is None else kind.read(name.key, state.revision, state.state)
+        self.now = None if state.state is None else kind.read(name.key, state.revision or 0, state.state)
+        if self.now is not None and state.revision is None:
+            self.now._revision = pending
         self.unchanged = None if self.now is None else kind.write(self.now)
         """Only another state than this is written.  What an older version of the class wrote differs, and is none."""
         self.blank: bytes | None = None

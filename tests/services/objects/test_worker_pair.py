@@ -77,7 +77,7 @@ def test_each_call_runs_on_the_state_that_the_node_wanted(seed: int, monkeypatch
         def call(target: ObjectName) -> None:
             row = rows.get(target)
 
-            def done(work: int, answer: CallsDone | None) -> None:
+            def done(answer: CallsDone | None) -> None:
                 nonlocal answered
                 answered += 1
                 if answer is None:
@@ -87,7 +87,7 @@ def test_each_call_runs_on_the_state_that_the_node_wanted(seed: int, monkeypatch
                     revision = (row[0] if row else 0) + 1
                     assert answer.state is not None
                     rows[target] = revision, answer.state
-                    works.settled(target, work, revision)
+                    works.note_cached(target, revision, answer.cache_tag)
 
             works.call(target, row, (Call(random.choice("abc"), b""),), done)
 

@@ -8,6 +8,7 @@ and nobody else has changed the object since.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Final, TypeAlias
 
@@ -25,6 +26,7 @@ class Ahead:
         self._states: dict[bytes, tuple[bytes, bytes | None]] = {}
         """Object's key -> the commit, and what it makes of the object."""
         self._changes = 0
+        self._waiters: list[asyncio.Future[None]] = []
 
     def version(self) -> tuple[int, int]:
         """Another one as soon as anything that `look` says may be different."""
@@ -47,7 +49,17 @@ class Ahead:
         settled = [key for key, _ in writes if self._states.get(key, (b"",))[0] == commit]
         for key in settled:
             del self._states[key]
+        while self._waiters:
+            waiter = self._waiters.pop(0)
+            if not waiter.done():
+                waiter.set_result(None)
         return settled
+
+    def next_settled(self) -> asyncio.Future[None]:
+        """Return a future that completes when the next commit in flight is applied or fails."""
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiters.append(waiter)
+        return waiter
 
     def outdated(self, reads: Mapping[bytes, Seen], *, applied: bool) -> bytes | None:
         """An object that is not as it was read, if any.  `applied`: what is only submitted counts for nothing."""

@@ -3,6 +3,9 @@
 The first ones run together, one on what the other left.  Their common result is one commit, and while that is under way
 those that come gather for the next one.  Nobody is answered before the commit is applied here.
 
+A batch must be equivalent to running its calls one at a time.  The worker therefore ends it early at a call that would
+observe the commit of the earlier ones (`Runner._run_batch`), and the rest of the calls start the next batch.
+
 Where no call of a batch changed anything there is nothing to commit.  But somebody else may lead by now, and the state
 may be old: the answers are true only if a read barrier passes, and the object is unchanged then.
 
@@ -162,7 +165,7 @@ class _Line:
 class _Batch:
     """Calls that ran together.  Waits for its commit (`submissions.Waiter`)."""
 
-    __slots__ = ("asked", "kept", "line", "lines", "results", "revision", "work")
+    __slots__ = ("asked", "cache_tag", "kept", "line", "lines", "results", "revision")
 
     def __init__(self, lines: Lines, line: _Line, asked: list[Asked], revision: int) -> None:
         self.lines = lines
@@ -170,7 +173,8 @@ class _Batch:
         self.asked = asked
         self.revision = revision
         """Of the state that they ran on."""
-        self.work = 0
+        self.cache_tag = 0
+        """Of the new state in the worker's cache; 0 if the calls did not change the state."""
         self.results: Sequence[Called] = ()
         self.kept: dict[Asked, None] = {}
         """Those whose answers are in the commit."""
@@ -367,12 +371,14 @@ class Lines:
             return False
         return True
 
-    def _ran(self, batch: _Batch, work: int, done: CallsDone | None) -> None:
+    def _ran(self, batch: _Batch, done: CallsDone | None) -> None:
         if not self._is_current(batch):
             return
         if done is None:
             self.run_again(batch)
             return
+        if done.problem is None and len(done.results) < len(batch.asked):
+            self._requeue_rest(batch, len(done.results))
         self._adapt_room(batch.line.target.kind, len(batch.asked), done.took_s)
         size_bytes = later = 0
         for called in done.results:
@@ -394,7 +400,9 @@ class Lines:
                 self._tell(batch.asked[0], problem)
                 self._end(batch)
             return
-        batch.work, batch.results = work, done.results
+        batch.results = done.results
+        if done.state is not None:
+            batch.cache_tag = done.cache_tag
         command = _commit(batch, done.state)
         if command is None:
             self._group.barrier(partial(self._confirm, batch))
@@ -404,6 +412,15 @@ class Lines:
             self._run_alone(batch)
         else:
             self._refuse(batch, over_quota())
+
+    def _requeue_rest(self, batch: _Batch, executed: int) -> None:
+        """Put the calls that the worker did not execute back at the front of the queue."""
+        line = batch.line
+        line.waiting.extendleft(reversed(batch.asked[executed:]))
+        batch.asked = batch.asked[:executed]
+        # If every call reads the revision, large batches would be sent again and again for one call each.
+        kind = line.target.kind
+        self._rooms[kind] = min(self._rooms.get(kind, FIRST_CALLS), max(2 * executed, FIRST_CALLS))
 
     def _run_alone(self, batch: _Batch) -> None:
         """One of the calls is to blame, and the others shall not fail with it."""
@@ -448,7 +465,7 @@ class Lines:
                     batch.asked = [each for each in batch.asked if not self._is_too_old(each, result.key)]
                 self.run_again(batch)
             return
-        self._works.settled(batch.line.target, batch.work, result)
+        self._works.note_cached(batch.line.target, result, batch.cache_tag)
         if self._is_current(batch):
             self._answer(batch)
 

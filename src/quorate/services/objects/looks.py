@@ -84,7 +84,7 @@ class Looks:
     def _call(self, look: _Look, row: Row | None, reading: Reading) -> None:
         self._works.call(look.target, row, (look.call,), partial(self._ran, look, row, reading))
 
-    def _ran(self, look: _Look, row: Row | None, reading: Reading, work: int, done: CallsDone | None) -> None:
+    def _ran(self, look: _Look, row: Row | None, reading: Reading, done: CallsDone | None) -> None:
         if done is None:
             if look in self._looking:
                 self._call(look, row, reading)

@@ -108,9 +108,7 @@ class _Attempt:
         seen, state = self._ahead.look(key)
         self.reads[key] = seen
         self.read_bytes += len(state or b"")
-        # The revision of a state that is still to be applied is not known.
-        revision = seen if isinstance(seen, int) else int(state is not None)
-        return State(self.work, target, revision, state)
+        return State(self.work, target, seen if isinstance(seen, int) else None, state)
 
     def heard(self, message: CallsDone | Read | RunDone | Sent | None) -> None:
         if self.done.done():
@@ -166,7 +164,10 @@ class _Submitted:
 class _Trip:
     """A transaction, from the request to the answer."""
 
-    __slots__ = (*("answer_key", "arguments", "burns", "fought", "in_doubt", "read", "request", "task", "transaction"),)
+    __slots__ = (
+        *("answer_key", "arguments", "burns", "fought", "in_doubt", "needs_revision", "read", "request", "task"),
+        "transaction",
+    )
 
     def __init__(self, transaction: str, arguments: bytes, request: str, again: bool, task: bytes) -> None:
         self.transaction = transaction
@@ -183,6 +184,8 @@ class _Trip:
         """What it read last."""
         self.in_doubt = again
         """It may have taken effect, or may yet."""
+        self.needs_revision = False
+        """The function reads `Object.revision`, so it cannot run on states whose commits are still in flight."""
 
     def gist(self) -> int:
         return gist(ObjectName("", self.transaction), Call("", self.arguments))
@@ -263,6 +266,9 @@ class Runs:
             try:
                 if turn is not None:
                     await turn.ready
+                    # While this transaction has the turn, others cannot add to the commits that it waits for.
+                    while trip.needs_revision and any(self._ahead.has(object_key(each)) for each in trip.read):
+                        await self._ahead.next_settled()
                 outcome = await self._attempt(trip, turn)
             finally:
                 if turn is not None:
@@ -341,6 +347,10 @@ class Runs:
             return too_large(f"a transaction reads at most {MAX_OBJECTS} objects, and {MAX_READ_BYTES >> 20} MiB")
         if done is None or (done.problem is not None and done.problem.code == _NEVER_RAN):
             trip.fought = attempt.changed or trip.fought
+            return None
+        if done.needs_revision:
+            trip.needs_revision = True
+            trip.fought = next(key for key, seen in attempt.reads.items() if isinstance(seen, bytes))
             return None
         for target in done.unread:
             attempt.reads.pop(object_key(target), None)

@@ -18,7 +18,7 @@ import msgspec
 
 from quorate.objects.messages import Call, CallsDone, ObjectName, Read, RunDone, Send, Sent
 from quorate.services.interface import Group, Refused
-from quorate.services.objects.commands import Commit, Postpone, Task
+from quorate.services.objects.commands import Commit, Postpone, Task, object_key
 from quorate.services.objects.lines import Asked, Lines
 from quorate.services.objects.outcome import OVER_QUOTA, Outcome, may_pass
 from quorate.services.objects.store import Result, Store
@@ -111,9 +111,10 @@ class Tasks:
         told = partial(self._told, key, task)
         match [unquote(part) for part in later.url.split("/")]:
             case ["", kind, of, method]:
-                call = Call(method, later.body, name)
+                target = ObjectName(kind, of)
+                call = Call(method, later.body, name, task_name=later.name if task.origin == object_key(target) else "")
                 until_ms = self._group.now_ms() + PATIENCE_MS
-                self._lines.take(Asked(ObjectName(kind, of), call, b"", until_ms, key, told, key))
+                self._lines.take(Asked(target, call, b"", until_ms, key, told, key))
             case ["", transaction]:
                 self._run(transaction, later.body, key, told)
             case _:

@@ -5,6 +5,9 @@ method for long, the two change places: all else goes to the other one.  From th
 method go to the slow process at once.
 
 Each process gets little at a time (`ration`).
+
+Work that moves to the other process may be executed by both, and only one result is used.  This module does not track
+which process has cached which state: a process checks that itself, by `Calls.cache_tag`.
 """
 
 from __future__ import annotations
@@ -12,14 +15,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from quorate.objects.messages import (
     Calls,
     CallsDone,
     Catalogue,
     FromWorker,
-    ObjectName,
     Read,
     Send,
     State,
@@ -29,12 +31,9 @@ from quorate.objects.messages import (
 from quorate.services.objects.ration import Name, Ration, Work, name_of
 from quorate.services.objects.worker_process import WorkerOptions, WorkerProcess
 
-T = TypeVar("T")
-
 REMEMBERED_S: Final = 60.0
 ANEW_S: Final = 0.15
 """If both processes are at something for long, the quick one is started anew after this time."""
-MAX_PLACES: Final = 10_000
 
 
 class _Side:
@@ -66,14 +65,6 @@ class WorkerPair:
         self._heard: Callable[[FromWorker], None] = lambda message: None
         self._catalogue: Catalogue | None = None
         self._slow_until_s: dict[Name, float] = {}
-        self._is_shuffled = False
-        """Calls may have overtaken others, or gone to the other process.  Only then it matters who had which object."""
-        self._asked: dict[ObjectName, int] = {}
-        """The last work with each object that the node asked for ..."""
-        self._given: dict[ObjectName, tuple[_Side, int]] = {}
-        """... and the last one that a process got."""
-        self._without_state: dict[int, int] = {}
-        """Work for which the process has the state, if this work was the last that it got with the object."""
 
     async def start(self, heard: Callable[[FromWorker], None]) -> None:
         self._heard = heard
@@ -95,22 +86,16 @@ class WorkerPair:
                     side.process.send(message)
                     self._feed(side)
             return
-        if self._is_shuffled and isinstance(message, Calls):
-            if message.state is None and message.revision:
-                self._without_state[message.work] = self._asked.get(message.target, 0)
-            _remember(self._asked, message.target, message.work)
         self._give(message)
 
     def _give(self, work: Work) -> None:
         """To the process that it is for, once that one has little to do."""
         side = self._quick
         if self._slow_until_s and self._slow.is_there and self._is_slow(work):
-            side, self._is_shuffled = self._slow, True
+            side = self._slow
         side.works[work.work] = work
         if side.ration.add(work):
             self._pass(side, work)
-        else:
-            self._is_shuffled = True
 
     def _feed(self, side: _Side) -> None:
         while (work := side.ration.next()) is not None:
@@ -119,20 +104,8 @@ class WorkerPair:
     def _pass(self, side: _Side, work: Work) -> None:
         if work.work not in side.works:
             side.ration.answered(work.work)  # nobody waits for it any more
-        elif self._is_shuffled and isinstance(work, Calls) and not self._has_state(side, work):
-            del side.works[work.work]
-            side.ration.answered(work.work)
-            asyncio.get_running_loop().call_soon(self._heard, CallsDone(work.work, (), needs_state=True))
         else:
             side.process.send(work)
-
-    def _has_state(self, side: _Side, work: Calls) -> bool:
-        """With the work, or from the one before."""
-        last = self._given.get(work.target)
-        if work.state is None and work.revision and last != (side, self._without_state.pop(work.work, 0)):
-            return False
-        _remember(self._given, work.target, (side, work.work))
-        return True
 
     def _is_slow(self, work: Work) -> bool:
         now_s = asyncio.get_running_loop().time()
@@ -184,18 +157,11 @@ class WorkerPair:
         """The quick process is stuck, and the other one has nothing to do."""
         stuck = self._quick
         self._quick, self._slow = self._slow, stuck
-        self._is_shuffled = True
-        # What was asked of the world outside goes on by itself.
-        stays = {work for work, what in stuck.works.items() if isinstance(what, Send) and stuck.ration.has_given(work)}
+        given = {work for work in stuck.works if stuck.ration.has_given(work)}
         for work in stuck.lose():
-            if work.work in stays or work.work == stuck.long_work:
+            # An outbound request continues in a thread.  A slow method would be routed back to the same process.
+            if work.work == stuck.long_work or (work.work in given and (isinstance(work, Send) or self._is_slow(work))):
                 stuck.works[work.work] = work
             else:
                 stuck.process.send(Stop(work.work))
                 self._give(work)
-
-
-def _remember(what: dict[ObjectName, T], target: ObjectName, value: T) -> None:
-    if target not in what and len(what) >= MAX_PLACES:
-        del what[next(iter(what))]
-    what[target] = value

@@ -26,7 +26,7 @@ from quorate.services.objects.table import Row
 Heard: TypeAlias = Callable[[CallsDone | Read | RunDone | Sent | None], None]
 """None: the worker was started again, and what it was asked for is lost."""
 
-MAX_LEFT: Final = 10_000
+MAX_CACHED: Final = 10_000
 
 
 class Works:
@@ -39,8 +39,8 @@ class Works:
         self._worker: Final = worker
         self._number = 0
         self._heard: dict[int, Heard] = {}
-        self._left: dict[ObjectName, tuple[int, int]] = {}
-        """The work that last had the object, and which revision the worker has of it since; 0: that is not known."""
+        self._cached: dict[ObjectName, tuple[int, int]] = {}
+        """For each object that a worker probably has in its cache: the revision, and the cache tag of that state."""
 
     async def start(self) -> None:
         await self._worker.start(self.heard)
@@ -71,7 +71,7 @@ class Works:
         if isinstance(message, Catalogue):
             self.catalogue = message
             self.loaded.set()
-            self._left.clear()
+            self._cached.clear()
             lost, self._heard = self._heard, {}
             for heard in lost.values():
                 heard(None)
@@ -85,46 +85,45 @@ class Works:
     # --- calls, with a state that the worker may have already ----------------------------------
 
     def call(
-        self,
-        target: ObjectName,
-        row: Row | None,
-        calls: tuple[Call, ...],
-        done: Callable[[int, CallsDone | None], None],
+        self, target: ObjectName, row: Row | None, calls: tuple[Call, ...], done: Callable[[CallsDone | None], None]
     ) -> None:
-        """Run calls on a state.  `done` gets the number of the work, for `settled`, and what came of it."""
-        work = self.begin(partial(self._called, target, row, calls, done))
+        """Run calls on the state in `row`.  `done` gets the result, or None if the worker was restarted."""
+        cached = self._cached.pop(target, None)
+        if row is not None and cached is not None and cached[0] == row[0]:
+            work = self.begin(partial(self._called, target, row, calls, done))
+            self.send(Calls(work, target, row[0], None, calls, cached[1]))
+        else:
+            self._call_with_state(target, row, calls, done)
+
+    def _call_with_state(
+        self, target: ObjectName, row: Row | None, calls: tuple[Call, ...], done: Callable[[CallsDone | None], None]
+    ) -> None:
         revision, state = (0, None) if row is None else row
-        left = self._left.pop(target, None)
-        if left is None:
-            if len(self._left) >= MAX_LEFT:
-                del self._left[next(iter(self._left))]
-        elif revision and left[1] == revision:
-            state = None
-        self._left[target] = (work, 0)
-        self.send(Calls(work, target, revision, state, calls))
+        self.send(Calls(self.begin(partial(self._called, target, row, calls, done)), target, revision, state, calls))
 
     def _called(
         self,
         target: ObjectName,
         row: Row | None,
         calls: tuple[Call, ...],
-        done: Callable[[int, CallsDone | None], None],
+        done: Callable[[CallsDone | None], None],
         answer: CallsDone | Read | RunDone | Sent | None,
     ) -> None:
         if answer is None:
-            done(0, None)
+            done(None)
             return
         assert isinstance(answer, CallsDone), answer
         if answer.needs_state:
-            self._left.pop(target, None)
-            self.call(target, row, calls, done)
+            self._call_with_state(target, row, calls, done)
             return
-        if answer.state is None and answer.problem is None and row is not None:
-            self.settled(target, answer.work, row[0])
-        done(answer.work, answer)
+        if answer.state is None and row is not None:
+            self.note_cached(target, row[0], answer.cache_tag)
+        done(answer)
 
-    def settled(self, target: ObjectName, work: int, revision: int) -> None:
-        """What this work left of the object is its state of this revision."""
-        left = self._left.get(target)
-        if left is not None and left[0] == work:
-            self._left[target] = (work, revision)
+    def note_cached(self, target: ObjectName, revision: int, cache_tag: int) -> None:
+        """Record that the state with this `CallsDone.cache_tag` is the object's stored state at `revision`."""
+        if not cache_tag:
+            return
+        if len(self._cached) >= MAX_CACHED and target not in self._cached:
+            del self._cached[next(iter(self._cached))]
+        self._cached[target] = (revision, cache_tag)
