@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
 from quorate.errors import ClientClosed, LockLost
+from quorate.net.background_loop import new_background_loop
 
 R = TypeVar("R")
 END_LIMIT_S: Final = 5.0
@@ -79,9 +80,19 @@ class _Thread:
         return next((guard.loss() for guard in self.guards if guard.is_lost), None)
 
 
-class _Own(threading.local):
+class _Own:
+    """Holds one `_Thread` for each calling thread."""
+
     def __init__(self) -> None:
-        self.thread = _Thread()
+        # Not a base class: gevent may replace `threading.local` after this module has been imported.
+        self._local = threading.local()
+
+    @property
+    def thread(self) -> _Thread:
+        try:
+            return cast(_Thread, self._local.thread)
+        except AttributeError:
+            return cast(_Thread, vars(self._local).setdefault("thread", _Thread()))
 
 
 class Portal:
@@ -154,7 +165,7 @@ class Portal:
         if threading.current_thread() is self._thread:
             raise RuntimeError("a callback runs in the client's own thread and must not wait for it: start a thread")
         if self._loop is None:
-            loop = asyncio.new_event_loop()
+            loop = new_background_loop()
             self._thread = threading.Thread(target=_serve, args=[loop], name="quorate", daemon=True)
             self._thread.start()
             self._loop = loop

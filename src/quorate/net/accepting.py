@@ -56,7 +56,9 @@ async def listen(
 
 def _own(listening: Any) -> socket.socket:
     """A loop's socket with all its methods.  `detach` it in the end: it is the loop's."""
-    return socket.socket(listening.family, listening.type, listening.proto, listening.fileno())
+    own = socket.socket(listening.family, listening.type, listening.proto, listening.fileno())
+    own.setblocking(False)  # the descriptor already is, but gevent's sockets go by their own timeout
+    return own
 
 
 def _look_after_connections(listening: socket.socket, ahead_bytes: int | None) -> None:

@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from quorate.errors import NodeStopped
+from quorate.net.background_loop import new_background_loop
 from quorate.statemachine.machine import StateMachine
 from quorate.statemachine.replicated import Replicated
 
@@ -39,7 +40,7 @@ class BlockingReplicated(Generic[M]):
         """As `Replicated.start`."""
         if self._thread is not None:
             raise RuntimeError("the node runs already")
-        loop = self._loop = asyncio.new_event_loop()
+        loop = self._loop = new_background_loop()
         self._thread = threading.Thread(target=loop.run_forever, name="quorate", daemon=True)
         self._thread.start()
         try:

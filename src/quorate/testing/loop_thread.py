@@ -7,6 +7,8 @@ import threading
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
+from quorate.net.background_loop import new_background_loop
+
 R = TypeVar("R")
 
 
@@ -14,7 +16,7 @@ class LoopThread:
     """Runs from the moment that it is made until `close`."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.SelectorEventLoop()
+        self._loop = new_background_loop(asyncio.SelectorEventLoop)
         self._thread = threading.Thread(target=self._loop.run_forever, name="quorate-testing", daemon=True)
         self._thread.start()
 

@@ -1,0 +1,115 @@
+"""Creates the event loops that Quorate's blocking APIs run in background threads, with support for gevent.
+
+After `gevent.monkey.patch_all()`, a `threading.Thread` is a greenlet in the caller's operating system thread.  That
+breaks two assumptions of a background loop:
+
+- asyncio records the running loop per operating system thread.  Every other greenlet would appear to run inside our
+  loop, so Django would refuse synchronous queries and a second loop could not start.
+- Threads do not survive a fork, but greenlets do.  The child would read from the parent's connections and keep the
+  parent's leases alive.
+
+`_GreenletLoop` restores both.  The loop stays a greenlet instead of moving to a native thread, so callbacks can use
+gevent's locks, events and sockets, which are not meant to be shared between native threads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+
+def new_background_loop(
+    factory: Callable[[], asyncio.AbstractEventLoop] | None = None,
+) -> asyncio.AbstractEventLoop:
+    """Return a new event loop whose `run_forever` will be called in a `threading.Thread` of its own.
+
+    Args:
+        factory: Creates the loop unless gevent has patched `threading`.  The default is `asyncio.new_event_loop`.
+    """
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("threading"):
+        return _GreenletLoop()
+    return (factory or asyncio.new_event_loop)()
+
+
+class _GreenletLoop(asyncio.SelectorEventLoop):
+    """An event loop that is visible only to its own greenlet, and that never runs in a forked child."""
+
+    def __init__(self) -> None:
+        from gevent.selectors import GeventSelector
+
+        selector = GeventSelector()
+        select, process = selector.select, os.getpid()
+
+        def select_unless_forked(timeout: float | None = None) -> Any:
+            if os.getpid() == process:
+                events = select(timeout)
+                if os.getpid() == process:
+                    return events
+            # Sleep forever instead of exiting: the cleanup of tasks and transports would write to the parent's sockets.
+            return threading.Event().wait()
+
+        selector.select = select_unless_forked
+        super().__init__(selector)
+
+    def run_forever(self) -> None:
+        import greenlet
+
+        tracer = greenlet.gettrace()
+        if not isinstance(tracer, _SwitchTracer):
+            tracer = _SwitchTracer(tracer)
+            greenlet.settrace(tracer)
+        current = greenlet.getcurrent()
+        tracer.outside = tracer.loops[current] = _AsyncioState.capture()
+        _AsyncioState(None, (None, None)).restore()  # the application may run a loop of its own in another greenlet
+        try:
+            super().run_forever()
+        finally:
+            del tracer.loops[current]
+            tracer.outside.restore()
+            if not tracer.loops and greenlet.gettrace() is tracer:
+                greenlet.settrace(tracer.previous)
+
+
+class _AsyncioState(NamedTuple):
+    """The state that a running event loop keeps per operating system thread."""
+
+    loop: asyncio.AbstractEventLoop | None
+    generator_hooks: tuple[Any, ...]
+
+    @classmethod
+    def capture(cls) -> _AsyncioState:
+        return cls(asyncio._get_running_loop(), sys.get_asyncgen_hooks())
+
+    def restore(self) -> None:
+        asyncio._set_running_loop(self.loop)
+        sys.set_asyncgen_hooks(*self.generator_hooks)
+
+
+class _SwitchTracer:
+    """A greenlet trace function that swaps asyncio's state whenever control enters or leaves a `_GreenletLoop`.
+
+    Swapping around `select` would not be enough: a log handler or a user's callback can also yield to other greenlets.
+    """
+
+    def __init__(self, previous: Callable[[str, Any], object] | None) -> None:
+        self.previous = previous
+        self.loops: dict[object, _AsyncioState] = {}
+        """The saved state of each greenlet that runs a loop."""
+        self.outside = _AsyncioState.capture()
+        """The saved state that all other greenlets share."""
+
+    def __call__(self, event: str, greenlets: Any) -> None:
+        origin, target = greenlets
+        if origin in self.loops:
+            self.loops[origin] = _AsyncioState.capture()
+            self.loops.get(target, self.outside).restore()
+        elif target in self.loops:
+            self.outside = _AsyncioState.capture()
+            self.loops[target].restore()
+        if self.previous is not None:
+            self.previous(event, greenlets)
