@@ -68,7 +68,7 @@ def summary_of(outcome: Outcome, real_s: float) -> Summary:
     return Summary(
         plan=outcome.plan,
         check=violation.check if violation is not None else "",
-        text=violation.text if violation is not None else "",
+        text=violation.details() if violation is not None else "",
         violated_at_s=outcome.violated_at_s,
         coverage=dict(outcome.coverage),
         digest=outcome.digest,

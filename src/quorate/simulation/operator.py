@@ -237,9 +237,8 @@ class Operator:
             return
         error = done.exception()
         if error is not None:
-            violation = Violation("node failed", f"a transfer raised {type(error).__name__}: {error}")
-            violation.__cause__ = error
-            self._on_violation(violation)
+            text = f"a transfer raised {type(error).__name__}: {error}"
+            self._on_violation(Violation("node failed", text).caused_by(error))
         elif done.result() is None:
             self._coverage["transfers done"] += 1
         else:

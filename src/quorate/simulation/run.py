@@ -263,9 +263,7 @@ class _Run:
     def _unhandled(self, machine: Machine, context: dict[str, Any]) -> None:
         error = context.get("exception")
         text = f"{machine.name}: {context.get('message')}: {error!r}"
-        violation = Violation("unhandled error", text, machine.name)
-        violation.__cause__ = error
-        self.simulation.stop(violation)
+        self.simulation.stop(Violation("unhandled error", text, machine.name).caused_by(error))
 
     def _violated(self, violation: Violation) -> None:
         """Whatever watches saw it in the turn of some machine, or in none."""

@@ -19,6 +19,17 @@ class Violation(Exception):
         self.place = place
         self.at_s = at_s
 
+    def caused_by(self, error: BaseException | None) -> Violation:
+        """Record the exception behind this violation, so that reports show its traceback. Returns `self`."""
+        self.__cause__ = error
+        return self
+
+    def details(self) -> str:
+        """Return `text`, followed by the traceback of the exception that caused the violation, if there is one."""
+        if self.__cause__ is None:
+            return self.text
+        return f"{self.text}\n{''.join(traceback.format_exception(self.__cause__))}"
+
 
 def tell(error: BaseException) -> str:
     """An error of the user's code: what it is in the first line, then where it comes from."""

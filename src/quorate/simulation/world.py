@@ -368,7 +368,7 @@ class World:
             self._begin_anew(node)
             return
         if not self._explains(node, error, served):
-            self._on_violation(Violation("node failed", f"node {node}: {why}"))
+            self._on_violation(Violation("node failed", f"node {node}: {why}").caused_by(error))
             return
         if node in self.conditions.failed_syncs and self.random.random() < 0.5:
             # A device that fails often takes the machine with it.
