@@ -13,6 +13,11 @@ _SNAPSHOTTING: Final = "quorate.node.snapshotting"
 
 MUTANTS: Final = (
     Mutant(
+        "stopped_group_applies_entries",
+        "entries are applied in order: a stopping node abandons one entry halfway and then applies the next",
+        (Change(_GROUP, "if self._installing or self._stopped:", "if self._installing:"),),
+    ),
+    Mutant(
         "long_entry_goes_on_with_every_flush",
         "a long command leaves time for heartbeats: its pieces are applied one after the other in one turn of the loop",
         (Change(_DRIVER, "                self._resting.add(group_id)\n", ""),),
@@ -174,8 +179,8 @@ MUTANTS: Final = (
         (
             Change(
                 _GROUP,
-                "if self._amid is None and self.applied_position == question.position:",
-                "if self._amid is None:",
+                "if not self._holds_partial_entry() and self.applied_position == question.position:",
+                "if not self._holds_partial_entry():",
             ),
         ),
     ),

@@ -132,7 +132,7 @@ MUTANTS: Final = (
         "a write is answered amid its entry, and the next node has only what came before",
         Change(
             "quorate.node.group",
-            "return self.applied_position + (self._amid is not None)",
+            "return self.applied_position + self._holds_partial_entry()",
             "return self.applied_position",
         ),
     ),

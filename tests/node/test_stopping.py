@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from random import Random
 
 import pytest
 
+from quorate.client.zookeeper import ZooKeeperClient
 from quorate.consensus import paxos, raft, zab
 from quorate.consensus.paxos.ballots import round_of
 from quorate.consensus.replica import Leadership, Role
 from quorate.node.protocols import protocols_of
 from quorate.node.room import CLUSTER_GROUP
 from quorate.simulation.cluster import SERVICE_GROUP
-from tests.node.whole_nodes import PROTOCOL, WholeNodes
+from tests.node.whole_nodes import PROTOCOL, WholeNodes, endpoint_of
 
 ELECTION_TIMEOUT_S = 0.3
 """The default: without a hand-over nobody leads before."""
@@ -124,6 +126,36 @@ def test_a_node_that_stops_takes_no_leadership() -> None:
     cluster.wait_for(lambda: asking.done() or None)
     asking.result()
     cluster.kill(asked)
+    cluster.close()
+
+
+def test_stopping_node_does_not_apply_entries_after_a_partly_applied_one() -> None:
+    cluster = WholeNodes(3, seed=1)
+    leader = cluster.start_all()
+    follower = next(node for node in cluster.nodes if node != leader)
+    group = cluster.group(follower)
+    assert group is not None
+
+    async def write() -> None:
+        async with ZooKeeperClient([endpoint_of(leader)], Random(1), timeout_ms=4_000) as client:
+            await asyncio.gather(*(client.create(f"/{number}") for number in range(200)))
+            await client.create("/last")
+
+    async def stop_during_an_entry() -> None:
+        assert group is not None
+        while not group.is_amid_entry():  # noqa: ASYNC110 - an entry is applied within a few loop iterations
+            await asyncio.sleep(0)
+        position = group.applied_position
+        group.stop()
+        await asyncio.sleep(1.0)
+        assert group.replica.status().commit_position > position + 1
+        assert group.applied_position == position
+        assert group.token() == position + 1, "readers may have seen part of the abandoned entry"
+
+    stopping = cluster.simulation.start(cluster.machine(follower), stop_during_an_entry())
+    cluster.run(write())
+    cluster.wait_for(lambda: stopping.done() or None)
+    stopping.result()
     cluster.close()
 
 

@@ -13,6 +13,7 @@ import pytest
 from quorate.simulation.cluster import client_host
 from quorate.simulation.disk import SYNC_S
 from quorate.simulation.faults import FAULTS, Setting
+from quorate.simulation.faults.accidents import BACKLOG_S
 from quorate.simulation.faults.drawing import draw_injections
 from quorate.simulation.faults.sequences import SEQUENCES
 from quorate.simulation.plan import Injection
@@ -59,7 +60,12 @@ def test_what_is_meant_for_one_protocol_is_drawn_for_it_alone() -> None:
         for protocol in ("raft", "zab", "paxos")
     }
     assert plans["paxos"] != plans["raft"]
-    tails = {name for name, plan in plans.items() if any(each.fault == "hurry" for drawn in plan for each in drawn)}
+    # The accident that stops nodes with a backlog is drawn for every protocol, and has a shorter burst of writes.
+    tails = {
+        name
+        for name, plan in plans.items()
+        if any(each.fault == "hurry" and each.for_s > BACKLOG_S for drawn in plan for each in drawn)
+    }
     assert tails == {"raft", "zab"}, "a log with holes has no tail that is cut off"
 
 

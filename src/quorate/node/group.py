@@ -103,12 +103,15 @@ class ReplicatedGroup:
         self._to_apply: deque[Entry] = deque()
         self._amid: Iterator[None] | None = None
         """The entry behind `applied_position`, some of whose commands are applied: each step applies some more."""
+        self._abandoned = False
+        """The store holds part of an entry that will not be finished. Only loading a snapshot repairs that."""
         self.pauses = False
         """No entry is begun: a snapshot waits until the one at hand is applied."""
         self._unanswered: Sequence[Waiter] = ()
         """Those of its present batch whose commands are still to be applied."""
         self._installing = 0
         """Position of the newest snapshot that is to replace the store; 0: none is."""
+        self._stopped = False
         self._door: Door | None = None
         self.opened = asyncio.Event()
         """The door serves clients."""
@@ -160,7 +163,7 @@ class ReplicatedGroup:
         self._reads.read(freshness, self.applied_position, done)
 
     def token(self) -> int:
-        return self.applied_position + (self._amid is not None)
+        return self.applied_position + self._holds_partial_entry()
 
     def hand_over(self, why: str) -> None:
         self._host.hand_over(self.group_id, why)
@@ -263,7 +266,7 @@ class ReplicatedGroup:
         """Answer as soon as the store is at the question's position; never, if it is beyond."""
         self.comparison.ask(question, self._host.now_ms())
         self._compared_position = question.position
-        if self._amid is None and self.applied_position == question.position:
+        if not self._holds_partial_entry() and self.applied_position == question.position:
             self.comparison.answer()
 
     def flush(self) -> None:
@@ -296,7 +299,7 @@ class ReplicatedGroup:
 
     def apply(self) -> bool:
         """Apply committed entries for at most APPLY_BUDGET_S.  True where some are left."""
-        if self._installing:
+        if self._installing or self._stopped:
             return False
         clock = self._host.clock
         if self._to_apply or self._amid is not None:
@@ -313,6 +316,7 @@ class ReplicatedGroup:
         """The store holds this snapshot: at start, or after `GroupHost.install_snapshot`."""
         self.applied_position = self.snapshot_position = info.position
         self.applied_generation = info.generation
+        self._abandoned = False
         self.bytes_since_snapshot = 0
         self.snapshot_bytes = info.size_bytes
         self.time_ms = header.time_ms
@@ -355,7 +359,12 @@ class ReplicatedGroup:
         return self._amid is not None
 
     def stop(self) -> None:
-        """The node is stopping: nothing new is taken, nothing under way will be answered."""
+        """Stop applying entries, refuse queued commands, and report commands in flight as having an unknown outcome.
+
+        The store may hold part of an entry afterwards. The driver keeps running while the frontends close, so it must
+        not apply later entries on top of that state. The next start replays them from the log.
+        """
+        self._stopped = True
         self._abandon_entry()
         self.proposals.refuse_pending(Refused.STOPPING)
         self.proposals.lose_outstanding()
@@ -426,8 +435,12 @@ class ReplicatedGroup:
         if entry.position == self._compared_position:
             self.comparison.answer()
 
+    def _holds_partial_entry(self) -> bool:
+        return self._amid is not None or self._abandoned
+
     def _abandon_entry(self) -> None:
         """The rest of the entry at hand will not be applied here: what came of it is in doubt."""
+        self._abandoned = self._holds_partial_entry()
         self._amid = None
         unanswered, self._unanswered = self._unanswered, ()
         if unanswered:

@@ -65,6 +65,7 @@ class Snapshotter:
         self._handshake = handshake
         self._metrics = metrics
         self._snapshot_log_bytes = snapshot_log_bytes
+        self._stopped = False
         self._on_failure = on_failure
         self._taking: asyncio.Task[None] | None = None
         self._wanted: dict[int, int] = {}
@@ -122,7 +123,7 @@ class Snapshotter:
         return False
 
     def _is_worth_it(self, group: ReplicatedGroup) -> bool:
-        if group.is_installing():
+        if self._stopped or group.is_installing():
             return False
         rotten = self._rotten.get(group.group_id)
         if rotten is not None:
@@ -178,7 +179,8 @@ class Snapshotter:
         return self._snapshots.open_file(info)
 
     async def stop(self) -> None:
-        """Abandon what is being taken or loaded."""
+        """Abandon the snapshots in progress and take no new ones: a stopped group may hold part of an entry."""
+        self._stopped = True
         for task in self._installing.values():
             task.cancel()
         if self._installing:

@@ -11,6 +11,10 @@ from random import Random
 from quorate.simulation.faults.base import FaultSequence, Setting
 from quorate.simulation.plan import Injection
 
+STOPPED_NODES = 3
+BACKLOG_S = 0.2
+"""Shorter than an election timeout, so that the pause causes no election."""
+
 
 def _shuffled_nodes(random: Random, bout: Setting) -> list[str]:
     return [str(node) for node in random.sample(range(bout.nodes), bout.nodes)]
@@ -70,6 +74,20 @@ def _members_told_by_a_promise(random: Random, bout: Setting) -> list[Injection]
     ]
 
 
+def _stopped_with_a_backlog(random: Random, bout: Setting) -> list[Injection]:
+    """Each node in turn is paused under heavy load, and receives SIGTERM while it applies the entries it missed."""
+    injections = []
+    turn_s = (bout.end_s - bout.begin_s) / STOPPED_NODES
+    for turn, node in enumerate(_shuffled_nodes(random, bout)[:STOPPED_NODES]):
+        at_s = bout.begin_s + turn * turn_s
+        injections += [
+            Injection("hurry", at_s, BACKLOG_S, "all"),
+            Injection("pause", at_s, BACKLOG_S, node),
+            Injection("stop", at_s + BACKLOG_S + random.uniform(0.0, 0.004), 0.3, node),
+        ]
+    return injections
+
+
 def _replaced(bout: Setting, longest_s: float) -> list[Injection]:
     length_s = bout.end_s - bout.begin_s
     return [
@@ -97,5 +115,6 @@ ACCIDENTS: tuple[FaultSequence, ...] = (
         for protocol in ("raft", "zab")
     ),
     FaultSequence(frozenset({"crash", "crash-amid-read", "delay"}), (3.0, 5.0), _barriers_outlive_their_askers),
+    FaultSequence(frozenset({"hurry", "pause", "stop"}), (3.0, 4.0), _stopped_with_a_backlog),
     FaultSequence(frozenset({"delay", "duplication", "transfer"}), (2.0, 4.0), _answers_outlive_leaderships),
 )
