@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from random import Random
 
@@ -13,6 +14,7 @@ from hypothesis import strategies as st
 
 from quorate.formats import OLDEST, UnknownFormat
 from quorate.simulation.disk import SimulatedDisk
+from quorate.simulation.scheduler import Simulation
 from quorate.storage.disk import DiskFull
 from quorate.storage.identity import (
     FILE_NAME,
@@ -97,6 +99,25 @@ def test_addresses_are_remembered_and_written_only_where_they_changed() -> None:
     for seed in range(10):
         again = reloaded(crashed(disk, Random(seed)))
         assert (again.addresses, again.cluster_id) == ({2: "c:4181"}, CLUSTER)
+
+
+@pytest.mark.parametrize("join_after_s", [0.5, 1.5], ids=["during the file sync", "during the directory sync"])
+def test_saving_members_in_the_background_keeps_a_concurrent_change(join_after_s: float) -> None:
+    disk = SimulatedDisk()
+    identity = Identity.open(disk, "paris", 3, OWN, "raft")
+    disk.sync_s = (1.0, 1.0)
+
+    async def save_and_join() -> None:
+        saving = asyncio.ensure_future(identity.remember_members_aside({1: "a:4181"}, [1]))
+        await asyncio.sleep(join_after_s)
+        identity.join(CLUSTER)
+        await saving
+
+    simulation = Simulation(0)
+    simulation.run(simulation.boot("10.0.0.1", "node"), save_and_join())
+    for seed in range(10):
+        again = reloaded(crashed(disk, Random(seed)))
+        assert (again.addresses, again.cluster_id) == ({1: "a:4181"}, CLUSTER)
 
 
 def test_an_identity_may_begin_as_a_recovered_member() -> None:

@@ -121,6 +121,7 @@ class Node:
         self._tick_handle: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._opening: list[asyncio.Task[None]] = []
+        self._saving_members: asyncio.Task[None] | None = None
         self._serving = False
         self._stopping = False
         self._link_ms = 0
@@ -380,6 +381,8 @@ class Node:
                 group.stop()
                 await group.door.stop()
         await self._driver.stop()
+        if self._saving_members is not None:
+            await asyncio.wait([self._saving_members])
         if self.handshake.tls is not None:
             self.handshake.tls.credentials.heard_by.pop(self._links.renew, None)
         for task in list(self._tasks):
@@ -444,6 +447,8 @@ class Node:
     def _members_changed(self) -> None:
         """What is known of the members is another."""
         self._roster.store_changed()
+        if self._saving_members is None or self._saving_members.done():
+            self._saving_members = self._spawn(self._roster.save_members(), "save-members")
         voters = tuple(self.members.voters)
         self._watch.chronicle.members_changed({node: each.voter for node, each in self.members.members.items()})
         self._room.ask_voters(voters, deciding_quorums([of.name for of in self._protocols.values()], voters))

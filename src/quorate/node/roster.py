@@ -246,7 +246,7 @@ class Roster:
         return described
 
     def store_changed(self) -> None:
-        """Write down where the others are, and forget who is gone."""
+        """Forget connection attempts that the new membership has made obsolete."""
         store = self._store
         for node in [*self.strangers]:
             if node in store.members or node in store.leaving:
@@ -256,12 +256,23 @@ class Roster:
             if member is None or member.incarnation != knock.known:
                 # Let in, or another folder was meanwhile: then this one may be gone.  Whoever is there knocks again.
                 del self.knocks[node]
-        if self.standing is Standing.MEMBER and self.node in store.members:
+
+    async def save_members(self) -> None:
+        """Save the members' addresses in the identity file, for the next start. Run one call at a time.
+
+        This must not block the event loop. All nodes apply a membership change at the same moment, so on slow disks
+        the leader would lose its quorum at every step of the change.
+        """
+        store, saved = self._store, None
+        while self.standing is Standing.MEMBER and self.node in store.members:
+            members = {node: member.address for node, member in store.members.items()}, tuple(store.voters)
+            if members == saved:
+                return
             try:
-                addresses = {node: member.address for node, member in store.members.items()}
-                self._identity.remember_members(addresses, store.voters)
+                await self._identity.remember_members_aside(*members)
             except OSError as error:
-                _log.warning("the members' addresses cannot be written down for the next start: %s", error)
+                _log.warning("cannot save the members' addresses for the next start: %s", error)
+            saved = members
 
     # --- Gate --------------------------------------------------------------------------------
 

@@ -33,6 +33,7 @@ from quorate.storage.moves import (
     replace_file,
     unfinished_moves,
     with_checksum,
+    write_partial_aside,
 )
 
 FILE_NAME: Final = "identity.json"
@@ -263,8 +264,26 @@ class Identity:
 
     def remember_members(self, addresses: Mapping[NodeId, str], voters: Iterable[NodeId]) -> None:
         """These are all the members' addresses now, and those that vote."""
-        content = self._replaced(addresses=addresses)
-        self._change(msgspec.structs.replace(content, voters=sorted(voters)))
+        self._change(self._with_members(addresses, voters))
+
+    async def remember_members_aside(self, addresses: Mapping[NodeId, str], voters: Sequence[NodeId]) -> None:
+        """Like `remember_members`, but wait for the disk without blocking the event loop.
+
+        Only one call may be in progress at a time. Other methods may change the file meanwhile.
+
+        Raises:
+            OSError: The file could not be written.
+        """
+        while (content := self._with_members(addresses, voters)) != (previous := self._content):
+            partial = await write_partial_aside(self._disk, FILE_NAME, with_checksum(content, "identity"))
+            # Start again if another change was saved during the sync: this content would undo it.
+            if self._content is previous:
+                self._disk.rename(partial, FILE_NAME)
+                self._content = content
+                await self._disk.sync_folder_aside("")
+
+    def _with_members(self, addresses: Mapping[NodeId, str], voters: Iterable[NodeId]) -> _Content:
+        return msgspec.structs.replace(self._replaced(addresses=addresses), voters=sorted(voters))
 
     def _replaced(
         self,

@@ -9,6 +9,8 @@ again after any crash, has done all of it and removed that file.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from enum import StrEnum
 from typing import Final
 
@@ -16,7 +18,7 @@ import msgspec
 from google_crc32c import value
 
 from quorate.formats import UnknownFormat
-from quorate.storage.disk import Disk
+from quorate.storage.disk import Disk, File
 
 UNFINISHED: Final = "unfinished.json"
 REASON_NAME: Final = "WHY.txt"
@@ -101,16 +103,26 @@ def checked(data: bytes, name: str) -> bytes:
 
 def replace_file(disk: Disk, path: str, data: bytes) -> None:
     """Write a small file that is afterwards, whatever happens, either the old one or the new one.  Raises OSError."""
-    partial = f"{path}.partial"
-    file = disk.open(partial, create=True)
-    try:
-        file.truncate(0)
-        file.write_at(0, data)
+    with _partial_file(disk, path, data) as (partial, file):
         file.sync()
-    finally:
-        file.close()
     disk.rename(partial, path)
     disk.sync_folder(_folder_of(path))
+
+
+async def write_partial_aside(disk: Disk, path: str, data: bytes) -> str:
+    """Do the first half of `replace_file` without blocking the event loop. Returns the path to rename to `path`."""
+    with _partial_file(disk, path, data) as (partial, file):
+        await file.sync_aside()
+    return partial
+
+
+@contextmanager
+def _partial_file(disk: Disk, path: str, data: bytes) -> Iterator[tuple[str, File]]:
+    partial = f"{path}.partial"
+    with closing(disk.open(partial, create=True)) as file:
+        file.truncate(0)
+        file.write_at(0, data)
+        yield partial, file
 
 
 def settle_names(disk: Disk, folders: tuple[str, ...]) -> None:
