@@ -36,6 +36,7 @@ help:
 	@echo "make thorough the tests that make test leaves out, because others show much the same"
 	@echo "make crash   kill -9 nodes under load for two minutes           (QUORATE_CRASH_SECONDS=600 for longer)"
 	@echo "make mutants put deliberate bugs into the code, one at a time: the simulator must find each (ARGS='--only NAME')"
+	@echo "make campaigns simulate every protocol and service under all faults; run it after changing a node or the simulator"
 	@echo "make soak    many seeds of the simulator, each service and protocol, three nodes and five (SOAK_SEEDS=5000 SOAK_SEED=100000 for others)"
 	@echo "             then full load on three nodes: no election may happen        (SOAK_MINUTES=5 instead of 30)"
 	@echo "make lint    ruff and mypy only"
@@ -77,6 +78,16 @@ crash: $(VENV)/.stamp-dev
 .PHONY: mutants
 mutants: $(VENV)/.stamp-dev
 	$(BIN)/python -m tests.mutants $(ARGS)
+
+# A change to the code changes what every seed does, so a campaign vouches only for the commit that it ran on.
+.PHONY: campaigns
+campaigns: $(VENV)/.stamp-dev
+	$(BIN)/quorate simulate --seeds 60 --keep-going $(ARGS)
+	for protocol in $(SOAK_PROTOCOLS); do for service in zookeeper etcd; do \
+		$(BIN)/quorate simulate --protocol $$protocol --service $$service --seeds 30 --keep-going $(ARGS) || exit; \
+	done; done
+	$(BIN)/quorate simulate --service recipes --seeds 30 --keep-going $(ARGS)
+	$(BIN)/quorate simulate --service objects --seeds 30 --keep-going $(ARGS)
 
 .PHONY: soak
 soak: $(VENV)/.stamp-dev

@@ -37,10 +37,16 @@ MUTANTS: Final = (
         (
             Change(
                 "quorate.consensus.timing",
-                "return max(1, syncs_ms // self.election_timeout_ms)",
+                "return max(1, min(wanted_ms, self.max_election_timeout_ms) // self.election_timeout_ms)",
                 "return 1",
             ),
         ),
+    ),
+    Mutant(
+        "elections_without_backoff",
+        "a quorum elects a leader: a candidate with a fast disk always gives up before a slow voter responds",
+        (Change("quorate.consensus.timing", "self._backoff = 2 * self.patience()", "self._backoff = 1"),),
+        protocol="zab",
     ),
     Mutant(
         "late_prevotes_counted",

@@ -15,8 +15,11 @@ from typing import Any
 
 import pytest
 
+from quorate.node.group import ReplicatedGroup
+from quorate.simulation.campaign import summarize
 from quorate.simulation.faults import CHANGES_OF_MEMBERS
 from quorate.simulation.plan import Plan
+from quorate.simulation.report import render_violation
 from quorate.simulation.run import Options, draw_plan, required_coverage, run, run_seed
 from quorate.simulation.services import SERVICES
 from tests.marks import thorough
@@ -136,6 +139,17 @@ def test_a_run_leaves_nothing_behind(capfd: pytest.CaptureFixture[str]) -> None:
     gc.collect()
     assert (gc.isenabled(), sys.unraisablehook) == (was_enabled, hook)
     assert capfd.readouterr() == ("", "")
+
+
+def test_violation_caused_by_an_exception_shows_the_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+    def failing_tick(self: ReplicatedGroup, now_ms: int) -> None:
+        assert not self.opened.is_set()
+
+    monkeypatch.setattr(ReplicatedGroup, "tick", failing_tick)
+    summary = summarize(run, Plan(seed=0, duration_s=2.0))
+    assert summary.check == "node failed"
+    shown = render_violation(summary, "quorate simulate")
+    assert "Traceback" in shown and "in failing_tick" in shown
 
 
 def test_an_unknown_fault_is_refused() -> None:

@@ -97,6 +97,8 @@ class BaseReplica(Generic[CoreT]):
             leadership = self._leadership()
             if leadership != self._announced:
                 effects.leadership = self._announced = leadership
+                if leadership.leader is not None:
+                    core.timing.leader_elected()
             self._announced_role = self._role
         return effects
 

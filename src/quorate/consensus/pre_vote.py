@@ -74,7 +74,10 @@ class BaseCandidate(Generic[CoreT]):
 
     def tick(self) -> bool:
         """Whether to give up."""
-        return self.core.now_ms >= self.election_ms
+        timed_out = self.core.now_ms >= self.election_ms
+        if timed_out and not self.pre_vote:
+            self.core.timing.election_timed_out()
+        return timed_out
 
     @abstractmethod
     def has_won(self) -> bool:

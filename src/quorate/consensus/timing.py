@@ -4,6 +4,11 @@ How long a leader may be silent has nothing to do with disks: heartbeats do not 
 An election does.  The candidate syncs its vote for itself, then the voters sync theirs, and
 each may first have to wait for a sync that is under way.  So an election gets the time of four
 syncs, as long as the last one here took, where that is more than an election timeout.
+
+A candidate cannot measure the voters' disks. If its own disk is fast and theirs are slow, it
+would abandon every election just before the votes arrive, and its next request would keep the
+voters from starting their own. So each election that times out doubles the time allowed for
+the next one, until the group has a leader again.
 """
 
 from __future__ import annotations
@@ -24,6 +29,7 @@ class Timing:
     """
 
     __slots__ = (
+        "_backoff",
         "_peak_ms",
         "_smoothed_ms",
         "election_timeout_ms",
@@ -44,11 +50,21 @@ class Timing:
         """How long the last sync took here."""
         self._smoothed_ms = 0.0
         self._peak_ms = 0
+        self._backoff = 1
+        """The minimum number of election timeouts allowed for the next election."""
 
     def patience(self) -> int:
         """How many election timeouts an election gets."""
-        syncs_ms = min(ELECTION_SYNCS * self.sync_ms, self.max_election_timeout_ms)
-        return max(1, syncs_ms // self.election_timeout_ms)
+        wanted_ms = max(ELECTION_SYNCS * self.sync_ms, self._backoff * self.election_timeout_ms)
+        return max(1, min(wanted_ms, self.max_election_timeout_ms) // self.election_timeout_ms)
+
+    def election_timed_out(self) -> None:
+        """Double the time allowed for the next election. Not called for pre-votes, which wait for no disk."""
+        self._backoff = 2 * self.patience()
+
+    def leader_elected(self) -> None:
+        """Reset the election backoff."""
+        self._backoff = 1
 
     def measured(self, round_trip_ms: int) -> None:
         """A quorum answered a leader's round.

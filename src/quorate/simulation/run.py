@@ -65,6 +65,8 @@ PACES = 40.0
 """And as much longer as a client takes over so many operations: where few are asked for, each waits long."""
 SLOW_FACTOR = 3.0
 """All these limits are so many times as long where disks stay slow."""
+LEADERLESS_LIMIT_S = 30.0
+"""After the faults, no group may be without a leader for longer than this, however slow the disks are."""
 LOOK_S = 0.25
 REQUIRED_COVERAGE = (
     *("elections", "step downs", "snapshots sent", "snapshots installed", "barriers passed"),
@@ -208,6 +210,7 @@ class _Run:
         """By host: the node, when it started last, and how far the furthest store was then."""
         simulation.network.on_listening = self._listens
         self._violation: Violation | None = None
+        self._leaderless_since_s: dict[int, float] = {}
         self._cluster = SimulatedCluster(
             simulation,
             ClusterSettings(plan.nodes, service.service(0, self._agreement), plan.protocol, SPARES),
@@ -329,7 +332,18 @@ class _Run:
         while not holds():
             if self.simulation.now_s >= deadline_s:
                 raise Violation("liveness", f"no {what} within {limit_s:.0f} s after the faults: {self._describe()}")
+            self._check_elections()
             self.simulation.pass_until(self.simulation.now_s + LOOK_S)
+
+    def _check_elections(self) -> None:
+        """Detect an election livelock. The other limits are so generous that a lucky election would hide one."""
+        now_s = self.simulation.now_s
+        for group in (CLUSTER_GROUP, SERVICE_GROUP):
+            if self._cluster.leader(group) is not None:
+                self._leaderless_since_s.pop(group, None)
+            elif now_s - self._leaderless_since_s.setdefault(group, now_s) > LEADERLESS_LIMIT_S:
+                text = f"group {group} has had no leader for {LEADERLESS_LIMIT_S:.0f} s after the faults"
+                raise Violation("liveness", f"{text}: {self._describe()}")
 
     def _has_progress(self) -> bool:
         return self._cluster.leader() is not None and self._workload.is_content()

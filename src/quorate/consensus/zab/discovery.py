@@ -47,6 +47,8 @@ class Discovery:
         if core.now_ms >= self.election_ms:
             if not self.transfer:
                 core.stand_aside()
+            if self.epoch is not None:
+                core.timing.election_timed_out()
             return True
         if self.transfer and core.now_ms >= self.resend_ms:
             self._summon()
