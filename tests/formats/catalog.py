@@ -1,0 +1,306 @@
+"""Every on-disk format, with a function that writes a sample and one that describes what a sample contains."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from pprint import pformat
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import msgspec
+from msgspec import inspect as types
+
+import quorate
+from quorate.consensus.membership import Configuration, decode_configuration
+from quorate.consensus.paxos import hard_state as paxos
+from quorate.consensus.raft import hard_state as raft
+from quorate.consensus.records import CompactedThrough, Entry, SaveEntry, SaveState, TruncateFrom
+from quorate.consensus.zab import hard_state as zab
+from quorate.node.snapshot_header import GroupSlice, decode_header
+from quorate.node.wire import Batch, Payload, PayloadCodec
+from quorate.objects.kinds import kind_of
+from quorate.services.cluster import commands as cluster_commands
+from quorate.services.cluster import store as cluster_store
+from quorate.services.etcd import snapshot as etcd_snapshot
+from quorate.services.etcd.store import Store as EtcdStore
+from quorate.services.objects import commands as objects_commands
+from quorate.services.objects import snapshot as objects_snapshot
+from quorate.services.zookeeper import snapshot as zookeeper_snapshot
+from quorate.services.zookeeper.protocol import Op
+from quorate.services.zookeeper.store import Store as ZooKeeperStore
+from quorate.statemachine import store as machine_store
+from quorate.storage import backup, identity, moves
+from quorate.storage.log import Log
+from quorate.storage.log_recovery import read_log
+from quorate.storage.memory_disk import MemoryDisk
+from quorate.storage.snapshots import SnapshotInfo, Snapshots, snapshot_path
+from tests.formats.services import NOW_MS, SERVICES, ServiceSample, Values, sample_values
+
+GOLDEN = Path(__file__).parent / "golden"
+"""Has one directory per format version. A version contains only the files that differ from the version before it."""
+SCHEMA = "schema.txt"
+
+
+@dataclass(frozen=True)
+class Format:
+    write: Callable[[int], bytes]
+    """Returns the sample as a cluster with this format version writes it."""
+    read: Callable[[bytes, int], object]
+    """Loads a sample of this format version and returns its content as plain values."""
+
+    def describe(self, data: bytes, version: int) -> str:
+        return pformat(self.read(data, version), width=120, sort_dicts=False) + "\n"
+
+
+def golden_file(name: str, version: int) -> Path | None:
+    """Return the golden file that applies to a format version: its own, or the newest one of an earlier version."""
+    candidates = (GOLDEN / str(earlier) / name for earlier in range(version, 0, -1))
+    return next((path for path in candidates if path.exists()), None)
+
+
+def disk_with(path: str, data: bytes) -> MemoryDisk:
+    disk = MemoryDisk()
+    if "/" in path:
+        disk.make_folder(path.rpartition("/")[0])
+    with closing(disk.open(path, create=True)) as file:
+        file.write_at(0, data)
+    return disk
+
+
+# --- files -----------------------------------------------------------------------------------
+
+SEGMENT = "log/0000000000000001.segment"
+SNAPSHOT = snapshot_path("snapshots", 2, 40, 3, "etcd")
+
+
+def write_wal(version: int) -> bytes:
+    disk = MemoryDisk()
+    log, _ = Log.open(disk, segment_bytes=4096)
+    log.append(1, [SaveState(b"state"), *(SaveEntry(Entry(index, 1, b"entry %d" % index)) for index in range(1, 5))])
+    log.commit()
+    log.append(1, [TruncateFrom(4), CompactedThrough(1, 1, b"configuration")])
+    log.append(2, [SaveEntry(Entry(1, 7, b""))])
+    log.close()
+    return disk.read(SEGMENT)
+
+
+def read_wal(data: bytes, version: int) -> object:
+    return {
+        group: (
+            found.state,
+            (found.compacted.position, found.compacted.generation, found.compacted.configuration),
+            [(entry.position, entry.generation, entry.payload) for entry in found.entries],
+        )
+        for group, found in read_log(disk_with(SEGMENT, data), "log").groups.items()
+    }
+
+
+async def create_snapshot(disk: MemoryDisk) -> SnapshotInfo:
+    writer = Snapshots(disk).create(2, 40, 3, "etcd")
+    for slice_ in (b"first", b"", b"third"):
+        await writer.write(slice_)
+    return await writer.finish()
+
+
+def write_snapshot_file(version: int) -> bytes:
+    disk = MemoryDisk()
+    return disk.read(asyncio.run(create_snapshot(disk)).path)
+
+
+def read_snapshot_file(data: bytes, version: int) -> object:
+    snapshots = Snapshots(disk_with(SNAPSHOT, data))
+    return [[*snapshots.open(info)] for info in snapshots.all(2)]
+
+
+def write_backup(version: int) -> bytes:
+    disk, encoder = MemoryDisk(), backup.BackupEncoder()
+    info = asyncio.run(create_snapshot(disk))
+    start = encoder.begin(backup.BackupHeader(NOW_MS, "0.1.0", "lab", "c" * 32, "raft", b"members"))
+    return b"".join([start, *encoder.snapshot(info, disk.open(info.path)), encoder.finish()])
+
+
+def read_backup(data: bytes, version: int) -> object:
+    with TemporaryDirectory() as directory:
+        path = Path(directory, "backup")
+        path.write_bytes(data)
+        info = backup.inspect(path)
+    header = info.header
+    groups = [(group.group, group.service, group.position, group.generation) for group in info.groups]
+    return header.created_ms, header.cluster, header.cluster_id, header.protocol, header.members, groups
+
+
+def write_identity(version: int) -> bytes:
+    disk = MemoryDisk()
+    created = identity.Identity.create(
+        disk, "lab", 1, "1" * 32, "zab", cluster_id="c" * 32, formation={1: "1" * 32}, recovered_from="b" * 32
+    )
+    created.remember_members({1: "10.0.0.1:3181", 2: "10.0.0.2:3181"}, [1])
+    created.raise_format(version)
+    return disk.read(identity.FILE_NAME)
+
+
+def read_identity(data: bytes, version: int) -> object:
+    found = identity.Identity.load(disk_with(identity.FILE_NAME, data))
+    names = "cluster cluster_id node incarnation protocol formation addresses voters recovered_from"
+    return {name: getattr(found, name) for name in names.split()}
+
+
+def write_unfinished_moves(version: int) -> bytes:
+    disk = MemoryDisk()
+    moves.begin(disk, moves.Moves(moves.Purpose.START_OVER, "before-recovery-1", "why", (("a", "b"),), (("c", "d"),)))
+    return disk.read(moves.UNFINISHED)
+
+
+def read_unfinished_moves(data: bytes, version: int) -> object:
+    found = moves.unfinished_moves(disk_with(moves.UNFINISHED, data))
+    assert found is not None
+    return found.purpose.value, found.folder, found.why, found.away, found.into
+
+
+# --- records inside the files ----------------------------------------------------------------
+
+
+def attributes(decode: Callable[[bytes], object], names: str) -> Callable[[bytes, int], object]:
+    return lambda data, version: {name: getattr(decode(data), name) for name in names.split()}
+
+
+def read_entry(data: bytes, version: int) -> object:
+    payload = PayloadCodec().decode(data)
+    return payload.time_ms, payload.format, [(b.origin, b.boot, b.sequence, b.commands) for b in payload.batches]
+
+
+class Crate(quorate.Object):
+    label: str = "fragile"
+    values: Values | None = None
+
+
+def write_object_state(version: int) -> bytes:
+    return kind_of(Crate).write(kind_of(Crate).create("key", {"values": sample_values()}))
+
+
+def read_object_state(data: bytes, version: int) -> object:
+    crate = kind_of(Crate).read("key", 1, data)
+    return crate.label, repr(crate.values)
+
+
+# --- services --------------------------------------------------------------------------------
+
+
+def new_store(service: ServiceSample, version: int) -> Any:
+    store = service.create_store()
+    store.common_format = version
+    return store
+
+
+def write_commands(service: ServiceSample, version: int) -> bytes:
+    return msgspec.msgpack.encode(service.commands(version))
+
+
+def read_commands(service: ServiceSample, data: bytes, version: int) -> object:
+    store = new_store(service, version)
+    return {"results": service.apply(store, msgspec.msgpack.decode(data)), "state": service.describe(store)}
+
+
+def write_store(service: ServiceSample, version: int) -> bytes:
+    store = new_store(service, version)
+    service.apply(store, service.commands(version))
+    return msgspec.msgpack.encode([*store.snapshot()])
+
+
+def read_store(service: ServiceSample, data: bytes, version: int) -> object:
+    store = new_store(service, version)
+    loader = store.restore()
+    for slice_ in msgspec.msgpack.decode(data):
+        loader.feed(slice_)
+    loader.finish()
+    return service.describe(store)
+
+
+FORMATS = {
+    "wal_segment": Format(write_wal, read_wal),
+    "snapshot_file": Format(write_snapshot_file, read_snapshot_file),
+    "backup": Format(write_backup, read_backup),
+    "identity": Format(write_identity, read_identity),
+    "unfinished_moves": Format(write_unfinished_moves, read_unfinished_moves),
+    "raft_hard_state": Format(lambda _: raft.encode_hard_state(5, 2), lambda data, _: raft.decode_hard_state(data)),
+    "paxos_hard_state": Format(
+        lambda _: paxos.encode_hard_state(9, 4, {(5, 3): 9, (6, 3): 9}),
+        attributes(paxos.decode_hard_state, "promised chosen_position reaccepted"),
+    ),
+    "zab_hard_state": Format(
+        lambda _: zab.encode_hard_state(zab.HardState(5, 2, 4)),
+        attributes(zab.decode_hard_state, "accepted_epoch promised_to current_epoch"),
+    ),
+    "configuration": Format(
+        lambda _: Configuration.make(4, {1: "a", 2: "b"}, {3: "c"}, {1: "a"}).encode(),
+        attributes(decode_configuration, "version voters learners old_voters"),
+    ),
+    "log_entry": Format(
+        lambda version: PayloadCodec().encode(Payload(NOW_MS, [Batch(1, 2, 3, [b"one", b"two"])], version)), read_entry
+    ),
+    "snapshot_header": Format(
+        lambda version: msgspec.msgpack.encode(GroupSlice(NOW_MS, b"configuration", version)),
+        attributes(decode_header, "time_ms configuration format"),
+    ),
+    "object_state": Format(write_object_state, read_object_state),
+    **{
+        f"{name}_{kind}": Format(partial(write, service), partial(read, service))
+        for name, service in SERVICES.items()
+        for kind, write, read in (("commands", write_commands, read_commands), ("snapshot", write_store, read_store))
+    },
+}
+
+
+# --- schema ----------------------------------------------------------------------------------
+
+STORED_TYPES: dict[str, Any] = {
+    "identity": identity._Content,
+    "unfinished moves": moves.Moves,
+    "backup": tuple[backup.BackupHeader, backup.BackupGroup],
+    "configuration": Configuration,
+    "log entry": Payload,
+    "snapshot header": GroupSlice,
+    "cluster command": cluster_commands.AnyCommand,
+    "cluster snapshot": cluster_store._Content,
+    "etcd snapshot": etcd_snapshot._Slice,
+    "zookeeper snapshot": zookeeper_snapshot._Slice,
+    "objects command": objects_commands.Command,
+    "objects response": objects_commands.Told,
+    "objects snapshot": objects_snapshot._Slice,
+    "statemachine snapshot": machine_store._Head,
+}
+
+
+def schema() -> str:
+    """Describe the stored types, which catches a new command or optional field that no sample uses."""
+    lines = [f"{name}: {layout(types.type_info(stored))}" for name, stored in STORED_TYPES.items()]
+    zookeeper = ZooKeeperStore()
+    lines.append(f"etcd command kinds: {sorted(EtcdStore()._handlers)}")
+    lines.append(f"etcd auth command kinds: {sorted(EtcdStore().accounts._changes)}")
+    operations = {*zookeeper._handlers, *zookeeper._long_handlers, Op.CREATE_SESSION, Op.DELETE_CONTAINER}
+    lines.append(f"zookeeper operations: {sorted(map(int, operations))}")
+    return "\n".join(lines) + "\n"
+
+
+def layout(info: types.Type) -> str:
+    """Describe a type without the Python names that are not stored."""
+    match info:
+        case types.StructType():
+            fields = [("" if info.array_like else f"{f.encode_name}: ") + layout(f.type) for f in info.fields]
+            return f"{'' if info.tag is None else f'#{info.tag}'}({', '.join(fields)})"
+        case types.UnionType():
+            return " | ".join(map(layout, info.types))
+        case types.TupleType():
+            return f"({', '.join(map(layout, info.item_types))})"
+        case types.CollectionType():
+            return f"[{layout(info.item_type)}]"
+        case types.DictType():
+            return f"{{{layout(info.key_type)}: {layout(info.value_type)}}}"
+        case types.EnumType():
+            return " | ".join(repr(member.value) for member in info.cls)
+    return type(info).__name__.removesuffix("Type").lower()
