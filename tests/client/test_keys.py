@@ -93,6 +93,28 @@ def test_a_transaction_may_require_a_lock(client: quorate.Client, address: str) 
     assert entry is not None and entry.text == "1"
 
 
+@pytest.mark.parametrize("order", ["get stale", "stale get", "get missing", "missing get", "current stale"])
+def test_every_requirement_on_a_key_is_checked(client: quorate.Client, order: str) -> None:
+    client.put("page", "first")
+    stale = client.get("page")
+    client.put("page", "second")
+    current = client.get("page")
+    assert stale is not None and current is not None
+    with pytest.raises(quorate.Conflict, match="'page'"), client.transaction() as t:
+        for step in order.split():
+            if step == "get":
+                t.get("page")
+            elif step == "missing":
+                t.require_missing("page")
+            else:
+                t.require(stale if step == "stale" else current)
+        t.put("page", "overwritten")
+    with client.transaction() as t:
+        assert t.get("page") == current
+        t.require(current)
+        t.put("page", "third")
+
+
 def test_a_transaction_does_all_or_nothing(client: quorate.Client) -> None:
     client.put("a", 5)
     client.delete("b")

@@ -79,14 +79,24 @@ def test_a_clock_that_is_ahead_blocks_a_name_only_for_a_while(address: str) -> N
         assert wrong.limiter("future", limit=1, per=60).hit()
         assert client.limiter("future", limit=1, per=60).hit().retry_after > 3600
         # Its lease has ended.
-        client.delete("quorate/limits/future")
+        client.delete("quorate/limits/future/60")
         assert client.limiter("future", limit=1, per=60).hit()
+
+
+def test_each_window_of_a_name_has_its_own_count(address: str) -> None:
+    clock = Clock()
+    with quorate.Client(address, wall_clock=clock) as client:
+        short, long = client.limiter("two", limit=2, per=60), client.limiter("two", limit=3, per=3600)
+        assert [bool(short.hit() and long.hit()) for _ in range(3)] == [True, True, False]
+        clock.now_s += 70
+        assert [bool(short.hit() and long.hit()) for _ in range(2)] == [True, False]
+        assert not client.limiter("two", limit=3, per=3600.0).hit()
 
 
 def test_a_name_disappears_by_itself(address: str) -> None:
     with quorate.Client(address) as client:
         assert client.limiter("short", limit=1, per=0.01).hit()
-        entry = client.get("quorate/limits/short")
+        entry = client.get("quorate/limits/short/0.01")
         assert entry is None or entry.lease
 
 
@@ -102,6 +112,6 @@ def test_a_deleted_limit_is_free_again(quorate_server: quorate.Server, monkeypat
     with quorate.Client(quorate_server.address) as client:
         limiter = client.limiter("locked out", limit=1, per=3600)
         assert [bool(limiter.hit()) for _ in range(2)] == [True, False]
-        client.delete("quorate/limits/locked out")
+        client.delete("quorate/limits/locked out/3600")
         monkeypatch.setattr("quorate.client.recipes.limiter.BELIEF_S", 0)
         assert limiter.hit()

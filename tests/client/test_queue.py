@@ -107,6 +107,63 @@ def test_who_is_interrupted_gives_the_job_back_uncounted(client: quorate.Client)
         assert not job.held
 
 
+class Unprintable(Exception):
+    def __str__(self) -> str:
+        raise RuntimeError("no text")
+
+
+@pytest.mark.parametrize(
+    ("error", "text"),
+    [
+        (SystemExit(2), "SystemExit: 2"),
+        (asyncio.CancelledError(), "CancelledError"),
+        (ValueError("caf\udce9.jpg"), "ValueError: caf\\udce9.jpg"),
+        (Unprintable(), "Unprintable: <exception str() failed>"),
+    ],
+    ids=["exit", "cancelled", "not-utf8", "unprintable"],
+)
+def test_poison_job_becomes_a_dead_letter(client: quorate.Client, error: BaseException, text: str) -> None:
+    jobs = client.queue(f"poison {text}", attempts=2)
+    jobs.put("poison")
+    for attempt in 1, 2:
+        with pytest.raises(type(error)), jobs.get(timeout=LIMIT_S) as job:
+            assert job.attempt == attempt
+            raise error
+    assert [(letter.value, letter.error) for letter in jobs.dead_letters()] == [("poison", text)]
+
+
+async def time_out_a_job(address: str) -> None:
+    async with quorate.AsyncClient(address) as client:
+        jobs = client.queue("timed out", attempts=2)
+        await jobs.put("hangs")
+        for attempt in 1, 2:
+            job = await jobs.get(timeout=LIMIT_S)
+            assert job.attempt == attempt
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0), job:
+                    await asyncio.Event().wait()
+        assert await jobs.counts() == (0, 0, 0, 1)
+
+
+def test_job_cancelled_by_a_timeout_uses_up_its_attempts(address: str) -> None:
+    asyncio.run(time_out_a_job(address))
+
+
+@pytest.mark.parametrize(
+    ("stored", "value"),
+    [
+        (b'{"value":"caf\\udce9"}', "caf\udce9"),
+        (b'{"value":1,"attempts":Infinity}', b'{"value":1,"attempts":Infinity}'),
+        (b"[" * 100_000, b"[" * 100_000),
+    ],
+    ids=["surrogate", "infinite", "nested"],
+)
+def test_unusual_stored_job_does_not_block_the_queue(client: quorate.Client, stored: bytes, value: object) -> None:
+    client.put("quorate/queues/unusual/waiting/099/0", stored)
+    with client.queue("unusual").get(timeout=LIMIT_S) as job:
+        assert job.value == value
+
+
 def test_a_delay_is_told_by_wall_clocks(address: str) -> None:
     now_s = 1_700_000_000.0
     with quorate.Client(address, wall_clock=lambda: now_s) as client:

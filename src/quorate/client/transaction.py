@@ -36,6 +36,8 @@ class AsyncTransaction:
     def __init__(self, core: Core) -> None:
         self._core = core
         self._read: dict[bytes, Entry | None] = {}
+        self._expected: dict[tuple[bytes, int], None] = {}
+        """Each key with a revision that it must have at commit; 0 if it must be missing.  A key can appear twice."""
         self._changes: dict[bytes, RequestOp] = {}
         self._held: dict[bytes, Held] = {}
         self.revision = 0
@@ -46,8 +48,13 @@ class AsyncTransaction:
         data = key_bytes(key)
         if data not in self._read:
             answer = await self._core.etcd.read(self._core.etcd.range, RangeRequest(key=data))
-            self._read[data] = Entry.of(answer.kvs[0]) if answer.kvs else None
+            self._expect(data, Entry.of(answer.kvs[0]) if answer.kvs else None)
         return self._read[data]
+
+    def _expect(self, key: bytes, entry: Entry | None) -> None:
+        """Add a commit condition.  It never replaces an earlier one: if two disagree, the commit must fail."""
+        self._read.setdefault(key, entry)
+        self._expected[key, entry.revision if entry else 0] = None
 
     def require(self, what: Entry | Held) -> None:
         """An entry, which was read before the block, must be unchanged.  A lock must still be held.
@@ -57,13 +64,13 @@ class AsyncTransaction:
         acquired.
         """
         if isinstance(what, Entry):
-            self._read.setdefault(key_bytes(what.key), what)
+            self._expect(key_bytes(what.key), what)
         else:
             self._held[what.claim_key()] = what
 
     def require_missing(self, key: Key) -> None:
         """There must be no such key."""
-        self._read.setdefault(key_bytes(key), None)
+        self._expect(key_bytes(key), None)
 
     def put(self, key: Key, value: Value, *, lease: LeaseId | None = None) -> None:
         data = key_bytes(key)
@@ -86,8 +93,8 @@ class AsyncTransaction:
     async def commit(self) -> None:
         """Raises Conflict, LockLost, Refused, OutcomeUnknown."""
         conditions = [
-            Compare(key=key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=entry.revision if entry else 0)
-            for key, entry in self._read.items()
+            Compare(key=key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=revision)
+            for key, revision in self._expected
         ]
         # No claim's key is ever used again.
         conditions += [

@@ -55,7 +55,8 @@ class Record:
             record["attempts"] = self.attempts
         if self.error:
             record["error"] = self.error
-        return json.dumps(record, ensure_ascii=False, separators=(",", ":")).encode()
+        # A lone surrogate has no UTF-8 encoding.  Its backslash escape is valid JSON and decodes to the same text.
+        return json.dumps(record, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
 
     def taken(self) -> Record:
         return replace(self, attempts=self.attempts + 1)
@@ -67,8 +68,18 @@ class Record:
             record = json.loads(data)
             value = b64decode(record["base64"]) if "base64" in record else record["value"]
             return cls(value, int(record.get("attempts", 0)), str(record.get("error", "")))
-        except (ValueError, TypeError, KeyError, AttributeError):
+        except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
             return cls(data)
+
+
+def _describe(error: BaseException) -> str:
+    """Return the exception's type and message as text that can be stored and printed.  Never raises."""
+    try:
+        message = str(error)
+    except Exception:
+        message = "<exception str() failed>"
+    text = f"{type(error).__name__}: {message}" if message else type(error).__name__
+    return text[:ERROR_CHARACTERS].encode(errors="backslashreplace").decode()
 
 
 def place_of(job: KeyValue) -> bytes:
@@ -127,7 +138,9 @@ class Rules:
 class AsyncJob:
     """One job of a queue, taken by this client: use it in a `with` block.
 
-    It is done when the block ends.  If the block raises an exception, the job goes back to the queue.
+    The job is done when the block ends normally.  If the block raises, the attempt counts as failed, and the job is
+    retried or becomes a dead letter.  That includes cancellation and `SystemExit`, because the job itself may cause
+    them every time.  Only `KeyboardInterrupt` returns the job without counting the attempt, as `put_back` does.
     """
 
     def __init__(self, rules: Rules, session: Session, item: KeyValue) -> None:
@@ -244,10 +257,10 @@ class AsyncJob:
             return
         # If it cannot be given back now, it comes back with the end of the session.
         with suppress(QuorateError):
-            if isinstance(error, Exception):
-                await self._leave(self._rules.failed(self._item, f"{type(error).__name__}: {error}"))
-            else:
+            if isinstance(error, KeyboardInterrupt):
                 await self.put_back()
+            else:
+                await self._leave(self._rules.failed(self._item, _describe(error)))
 
 
 class Job(Face[AsyncJob]):

@@ -8,7 +8,8 @@ Promises:
   A hit is forgotten up to five percent late.
 - A refusal that a client can tell from what it saw in the last two seconds costs the cluster nothing.  So an attack
   does not reach it, and whoever deletes the key sets the name free.
-- A name is one small key, `quorate/limits/NAME`, which disappears by itself when nobody has hit it for a while.
+- Each name and window has its own count in one small key, `quorate/limits/NAME/PER`, which expires when it is unused.
+  So "5 per second" and "100 per hour" can use the same name.  Limiters that differ only in `limit` share a count.
 
 **Clocks.**  Clients tell the age of a hit by their wall clocks, which should agree to a small part of `per`.  One that
 is ahead forgets hits too early, by as much as it is ahead, and its own hits count longer for the others.  One that is
@@ -21,7 +22,7 @@ import asyncio
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
-from math import ceil
+from math import ceil, inf
 from typing import Final
 
 from quorate.client.cell import Cell
@@ -29,7 +30,7 @@ from quorate.client.core import SESSION_TTL_S, Core
 from quorate.client.face import Face, waits
 from quorate.client.messages import Compare, LeaseGrantRequest, PutRequest, RequestOp
 from quorate.client.once import Commit, SessionEnded
-from quorate.client.recipes.line import key_of
+from quorate.client.recipes.line import line_of
 from quorate.errors import OutcomeUnknown
 
 SLICES: Final = 20
@@ -101,10 +102,10 @@ class AsyncLimiter:
     """Made by `client.limiter`."""
 
     def __init__(self, core: Core, name: str, limit: int, per: float) -> None:
-        if limit < 1 or per <= 0:
+        if limit < 1 or not 0 < per < inf:
             raise ValueError(f"limiter {name!r}: expected a limit of at least 1, and more than 0 seconds")
         self._core = core
-        self._key = key_of("limits", name)
+        self._key = line_of("limits", name) + repr(float(per)).removesuffix(".0").encode()
         self._limit = limit
         self._per_s = per
 

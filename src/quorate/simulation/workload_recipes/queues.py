@@ -32,6 +32,8 @@ class Jobs:
     done: dict[int, None] = field(default_factory=dict)
     """Certainly not in the queue any more."""
     ids: dict[int, str] = field(default_factory=dict)
+    attempts: dict[int, int] = field(default_factory=dict)
+    """The latest attempt of each job that a worker has started.  Every started attempt must count."""
 
 
 class Failed(Exception):
@@ -49,22 +51,34 @@ async def put(player: Player) -> None:
 
 
 async def work(player: Player) -> None:
+    """Take one job, and finish it, fail it, or let a time limit cancel it."""
     jobs, random, world = player.arena.record(Jobs), player.random, player.world
     queue = player.client.queue(NAME, ttl=random.choice(TTLS_S), attempts=ATTEMPTS, retry_after=random.random())
     try:
-        async with queue.get(timeout=random.choice(TIMEOUTS_S)) as job:
+        async with asyncio.timeout(None) as time_limit, queue.get(timeout=random.choice(TIMEOUTS_S)) as job:
             number = job.value
             player.arena.resource(f"job {number}").acquired(player, job)
             if number in jobs.done:
                 world.violated("jobs", f"job {number} is given out although it was done")
             if jobs.ids.setdefault(number, job.id) != job.id:
                 world.violated("jobs", f"job {number} is in the queue twice, as {jobs.ids[number]} and {job.id}")
+            if job.attempt <= jobs.attempts.get(number, 0) or job.attempt > ATTEMPTS:
+                world.violated("jobs", f"job {number} runs as attempt {job.attempt} after {jobs.attempts.get(number)}")
+            jobs.attempts[number] = job.attempt
             await asyncio.sleep(random.choice((0.01, 0.1, 1.0, 4.0)) * random.random())
-            if random.random() < 0.2:
+            fate = random.random()
+            if fate < 0.1:
+                time_limit.reschedule(asyncio.get_running_loop().time())
+                await asyncio.Event().wait()
+            if fate < 0.2:
                 raise Failed
             jobs.ending[number] = None
     except Failed:
         world.coverage["jobs failed"] += 1
+    except TimeoutError:
+        if not time_limit.expired():
+            raise
+        world.coverage["jobs timed out"] += 1
     else:
         jobs.done[number] = None
         world.coverage["jobs done"] += 1
