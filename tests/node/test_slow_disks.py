@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+from random import Random
+
 import pytest
 
+from quorate.client.zookeeper import ZooKeeperClient
 from quorate.node.room import CLUSTER_GROUP
 from quorate.services.cluster.commands import Remove
 from quorate.simulation.cluster import SERVICE_GROUP
 from tests.marks import thorough
-from tests.node.whole_nodes import WholeNodes
+from tests.node.whole_nodes import WholeNodes, endpoint_of
 
 
 @pytest.mark.parametrize("protocol", ["zab", *thorough("raft", "paxos")])
@@ -56,3 +60,17 @@ def test_membership_change_on_slow_disks_causes_no_election() -> None:
     cluster.simulation.start(cluster.machine(observer.config.node), remove())
     cluster.wait_for(lambda: cluster.settled(version + 1) or None)
     assert [group.leadership for group in observer.groups()] == before
+
+
+def test_zookeeper_client_connects_when_a_commit_takes_longer_than_its_first_attempt() -> None:
+    cluster = WholeNodes(3, seed=1)
+    cluster.start_all()
+    for disk in cluster.disks.values():
+        disk.sync_s = (1.4, 1.5)
+
+    async def connect() -> None:
+        client = ZooKeeperClient([endpoint_of(node) for node in cluster.nodes], Random(1), timeout_ms=4_000)
+        async with asyncio.timeout(30), client:
+            assert client.session_id
+
+    cluster.run(connect())

@@ -60,6 +60,8 @@ LOG: Final = logging.getLogger("quorate.client.zookeeper")
 _EPHEMERAL: Final = 1
 _SEQUENTIAL: Final = 2
 _CONTAINER: Final = 4
+MIN_CONNECT_TIMEOUT_S: Final = 0.2
+MAX_CONNECT_BACKOFF_S: Final = 5.0
 RETRY_DELAY_MS: Final = 100
 """Between two rounds through the servers: as long again by chance, so that clients do not come all at once."""
 
@@ -364,12 +366,15 @@ class ZooKeeperClient:
     async def _run(self) -> None:
         """Connect, serve, and connect again, until the session ends."""
         hosts = _shuffled(self._hosts, self._random)
+        loop = asyncio.get_running_loop()
+        disconnected_at_s = loop.time()
         while self.state is State.CONNECTING:
             for host, port in hosts:
                 await self._may_connect.wait()
-                link = await self._connect(host, port)
+                link = await self._connect(host, port, self._connect_timeout_s(loop.time() - disconnected_at_s))
                 if link is not None and self._may_connect.is_set():
                     await self._keep(link)
+                    disconnected_at_s = loop.time()
                 elif link is not None:
                     link.abort("the client was suspended meanwhile")
                 if self.state is not State.CONNECTING:
@@ -382,13 +387,22 @@ class ZooKeeperClient:
             self._end(State.CLOSED, ClientClosed(f"the client failed: {error!r}"))
             task.get_loop().call_exception_handler({"message": "ZooKeeper client failed", "exception": error})
 
-    async def _connect(self, host: str, port: int) -> Link | None:
+    def _connect_timeout_s(self, disconnected_s: float) -> float:
+        """Return the time allowed for one connection attempt.
+
+        As in ZooKeeper's own client, it is short enough to try every host before the session expires. After that it
+        grows, because a cluster that needs longer to commit a session would otherwise be unreachable forever.
+        """
+        grown_s = min(disconnected_s / len(self._hosts), MAX_CONNECT_BACKOFF_S)
+        return max(self.timeout_ms / 1000 / len(self._hosts), grown_s, MIN_CONNECT_TIMEOUT_S)
+
+    async def _connect(self, host: str, port: int, timeout_s: float) -> Link | None:
         """A link whose session is good, or None; a session that has expired ends the client."""
         loop = asyncio.get_running_loop()
         connect = ConnectRequest(self.last_zxid, self._asked_timeout_ms, self.session_id, self.password)
         link = Link(loop, connect, self._on_event, self._on_zxid, self._on_vouched, self._on_lost)
         try:
-            async with asyncio.timeout(max(self.timeout_ms / 1000 / len(self._hosts), 0.2)):
+            async with asyncio.timeout(timeout_s):
                 await loop.create_connection(lambda: link, host, port, ssl=self._tls)
                 greeting = await link.greeting
         except (OSError, UnicodeError, ConnectionLoss) as error:  # the second for "a..b"
