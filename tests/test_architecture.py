@@ -76,6 +76,7 @@ PURE_LIBRARY = {
         "operator",
         "re",
         "string",
+        "urllib.parse",
         "struct",
         "types",
         "typing",
@@ -217,7 +218,7 @@ def pure_closure(known: Mapping[str, Module] = MODULES) -> dict[str, str]:
 def impurities(module: Module, known: Mapping[str, Module] = MODULES) -> Iterator[str]:
     for target, line in imports_of(module, known):
         top = target.split(".")[0]
-        if top != "quorate" and top not in PURE_LIBRARY and (module.name, target) not in LAZY:
+        if top != "quorate" and not {top, target} & PURE_LIBRARY and (module.name, target) not in LAZY:
             yield f"{module.name}:{line} imports {target}, which is not among the pure libraries"
     for node in module.nodes:
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in IMPURE_CALLS:

@@ -25,7 +25,7 @@ from quorate.services.etcd import commands as etcd
 from quorate.services.etcd import etcd_pb2 as pb
 from quorate.services.etcd.auth import accounts
 from quorate.services.etcd.store import Store as EtcdStore
-from quorate.services.objects.commands import Commit, Postpone, Task, Told, answer_key, commit_id, object_key
+from quorate.services.objects.commands import Commit, Postpone, Sweep, Task, Told, answer_key, commit_id, object_key
 from quorate.services.objects.store import Store as ObjectsStore
 from quorate.services.zookeeper import commands as zookeeper
 from quorate.services.zookeeper.protocol import AccessRule, Check, Create, Delete, Op, SetACL, SetData, pack_multi
@@ -206,6 +206,7 @@ def objects_commands(version: int) -> list[bytes]:
     apples, pears = (object_key(ObjectName("stock", key)) for key in ("apples", "pears"))
     call = Task(Later(NOW_MS + 5, "/stock/apples/rot", b"{}", (), "rot"), apples)
     post = Task(Later(NOW_MS + 6, "https://example.com/hook", b"[1]", (("a", "b"),)), apples)
+    timer = Later(NOW_MS + 7, "/restock", b"{}", is_timer=True)
     success = (answer_key(f"{NOW_MS}-request1"), msgspec.msgpack.encode(Told(b"1", None, 11, 12)))
     problem = Problem("object_error", "SoldOut", "no pears", b"{}")
     failure = (answer_key(f"{NOW_MS}-request2"), msgspec.msgpack.encode(Told(b"", problem, 13)))
@@ -216,6 +217,9 @@ def objects_commands(version: int) -> list[bytes]:
         Commit(((apples, 0),)),
         Commit(((pears, commit_id(*success)),), ((pears, None),), (failure,), done=(f"{NOW_MS}-00000001.2",)),
         Postpone(f"{NOW_MS}-00000001.1", NOW_MS + 9),
+        Sweep(0, NOW_MS - 1),
+        Commit((), (), ((answer_key("opaque"), success[1]),), (Task(timer, apples), Task(timer, pears))),
+        Commit((), deleted=(pears,)),
     ]
     return [msgspec.msgpack.encode(command) for command in commands]
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from quorate.formats import NEWEST, OLDEST
-from tests.formats.catalog import FORMATS, SCHEMA, golden_file, schema
+from quorate.services.objects.store import Store
+from tests.formats.catalog import FORMATS, GOLDEN, SCHEMA, golden_file, schema
+from tests.formats.services import NOW_MS
+from tests.services.objects.test_store import restored
 
 HOW = (
     "an on-disk format changed. Raise formats.NEWEST, use the change only from that version on, and run "
@@ -43,3 +47,20 @@ def test_current_code_writes_the_golden_file(name: str, version: int) -> None:
 
 def test_stored_types_match_the_golden_schema() -> None:
     assert schema() == golden(SCHEMA, NEWEST).read_text(), HOW
+
+
+@pytest.mark.parametrize("name", ["objects_commands", "objects_snapshot"])
+def test_file_of_an_earlier_build_loads_with_the_same_content(name: str) -> None:
+    """These files were written in format 3 before version 2 of the objects snapshot. Never regenerate them."""
+    content = FORMATS[name].describe((GOLDEN / "earlier" / f"{name}.bin").read_bytes(), 3)
+    assert content == (GOLDEN / "earlier" / f"{name}.txt").read_text(), HOW
+
+
+def test_earlier_objects_log_and_snapshot_give_the_same_checksums() -> None:
+    commands, slices = (
+        msgspec.msgpack.decode((GOLDEN / "earlier" / f"objects_{name}.bin").read_bytes())
+        for name in ("commands", "snapshot")
+    )
+    replayed, loaded = Store(), restored(slices)
+    replayed.apply(commands, NOW_MS)
+    assert [*map(replayed.checksum, loaded.parts())] == [*map(loaded.checksum, loaded.parts())]

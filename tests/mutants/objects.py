@@ -68,8 +68,8 @@ MUTANTS: Final = (
         "a node that was started again does not know what it has answered, and leads",
         Change(
             _STORE,
-            "self.objects, self.answers, self.tasks = tables",
-            "self.objects, self.answers, self.tasks = tables[0], Table(), tables[2]",
+            "self.objects, self.answers, self.tasks, self.deletions, self.retained = tables",
+            "self.objects, _, self.tasks, self.deletions, _ = tables; self.answers, self.retained = Table(), Table()",
         ),
     ),
     _mutant(

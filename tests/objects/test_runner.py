@@ -305,7 +305,7 @@ def test_code_that_fails_leaves_no_trace(caplog: pytest.LogCaptureFixture) -> No
         done = await node.call(ObjectName("alarm", "1"), *calls)
         ring, *failed, state = done.results
         assert state.answer == b'{"rings":1}'
-        assert ring.later == (Later(1_060_000, "/alarm/1/ring", b"{}", (), "again"),)
+        assert ring.later == (Later(1_060_000, "/alarm/1/ring", b"{}", (), "again", is_timer=True),)
         assert not any(result.later or result.has_changed for result in failed)
         problems = [result.problem.message for result in failed if result.problem is not None]
         assert problems[0].startswith("Alarm.fail raised SystemExit: 3 (test_runner.py:")

@@ -22,6 +22,10 @@ class ObjectsConfig:
     """A method that takes longer is stopped, and its process with it."""
     memory_bytes: int = field(default=1 << 30, metadata={"low": 64 << 20, "high": 1 << 40})
     """What the process with the user's code may have."""
+    idempotency_retention_s: int = field(default=86_400, metadata={"low": 1, "high": 365 * 86_400})
+    """How long the result of a request with an opaque `Idempotency-Key` is kept."""
+    idempotency_cache_bytes: int = field(default=256 << 20, metadata={"low": 1 << 10, "high": 1 << 40})
+    """New opaque keys are refused while their cached results take this much memory."""
 
 
 def read_objects(reader: SettingsReader, is_served: bool) -> ObjectsConfig:

@@ -154,6 +154,7 @@ def _make_service(name: str, config: NodeConfig, callers: Tokens | None) -> Serv
         return ZOOKEEPER
     if name == "objects":
         from quorate.services.objects.http import HttpFront
+        from quorate.services.objects.quota import OpaqueKeyLimits
         from quorate.services.objects.service import make_service as make_objects
         from quorate.services.objects.worker_pair import WorkerPair
         from quorate.services.objects.worker_process import WorkerOptions
@@ -164,7 +165,8 @@ def _make_service(name: str, config: NodeConfig, callers: Tokens | None) -> Serv
             objects.code, objects.call_limit_ms / 1000, objects.memory_bytes, config.log, config.node
         )
         holder_of = None if callers is None else callers.holder_of
-        return make_objects(lambda: WorkerPair(options), partial(HttpFront, holder_of=holder_of))
+        key_limits = OpaqueKeyLimits(objects.idempotency_retention_s * 1000, objects.idempotency_cache_bytes)
+        return make_objects(lambda: WorkerPair(options), partial(HttpFront, holder_of=holder_of), key_limits)
     assert name == "etcd", name
     from quorate.services.etcd.options import EtcdOptions
     from quorate.services.etcd.service import make_service

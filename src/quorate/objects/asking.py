@@ -143,4 +143,4 @@ class Later:
             )
         for text in (url, self._name, *(part for header in headers for part in header)):
             text.encode()  # raises ValueError, where the author sees it
-        self._asked.append(Asked(self._after_s, Asking(0, url, body, headers, self._name)))
+        self._asked.append(Asked(self._after_s, Asking(0, url, body, headers, self._name, is_timer=self._after_s > 0)))

@@ -19,6 +19,7 @@ node.  An exception that a method raises discards what the method did.
 from __future__ import annotations
 
 from typing import Final, TypeAlias
+from urllib.parse import unquote
 
 import msgspec
 
@@ -61,6 +62,22 @@ class Later(msgspec.Struct, frozen=True, array_like=True, gc=False):
     does: that is taken back."""
     origin: ObjectName | None = None
     """The object that asked, in a transaction; None: the transaction itself did."""
+    is_timer: bool = False
+    """Whether the task was scheduled with a delay."""
+
+    def owner(self, origin: ObjectName | None) -> ObjectName | None:
+        """Return the object whose deletion cancels this task, given the object that scheduled it.
+
+        An object owns its timers and its calls to itself. A call that a transaction scheduled belongs to its target.
+        Other tasks are immediate effects of a committed call, such as a refund, and must outlive the object.
+        """
+        if origin is not None and self.is_timer:
+            return origin
+        parts = self.url.split("/")
+        if len(parts) != 4 or parts[0]:
+            return None
+        target = ObjectName(unquote(parts[1]), unquote(parts[2]))
+        return target if origin is None or origin == target else None
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -153,6 +170,8 @@ class Write(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     target: ObjectName
     state: bytes | None
+    was_deleted: bool = False
+    """Whether the transaction deleted the object, even if it created it again afterwards."""
 
 
 class RunDone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="run_done"):

@@ -1,8 +1,10 @@
-"""Ids of requests: each says when it was born, so that a node knows an old one without remembering it.
+"""Request ids, which HTTP clients send as `Idempotency-Key` and repeat when they retry.
 
-    1734800000000-f3a9c1...       Unix time in milliseconds, "-", and at least 8 characters that nobody else has
+A *timestamped* id says when it was created, so a node can refuse an old one without remembering it:
 
-An HTTP client sends it as `Idempotency-Key`.  Whoever repeats a request whose answer was lost repeats its id.
+    1734800000000-f3a9c1...       13 digits of Unix time in milliseconds, "-", and 8 to 64 random characters
+
+Any other id, such as a UUID, is *opaque*. Its result is kept for a configured retention time.
 """
 
 from __future__ import annotations
@@ -11,21 +13,30 @@ import re
 from typing import Final
 
 MAX_TIMEOUT_S: Final = 60.0
-"""That a request may ask for.  After that, its id is too old to be asked for again."""
+"""The longest timeout of a request. After that, a timestamped id is too old for a retry."""
+MAX_ID_LENGTH: Final = 255
 
-_REQUEST: Final = re.compile(r"([0-9]{10,14})-[A-Za-z0-9._~-]{8,64}", re.ASCII)
+# Task ids contain a dot, so they are opaque. Outbound requests use them as keys, and are retried for a day.
+_TIMESTAMPED: Final = re.compile(r"([0-9]{13})-[A-Za-z0-9_~-]{8,64}", re.ASCII)
 
 
 def make_request_id(now_ms: int, random_bits: int) -> str:
-    """`random_bits`: 64 of them."""
-    return f"{now_ms:010}-{random_bits:016x}"
+    """Return a timestamped id made from the time and 64 random bits."""
+    return f"{now_ms:013}-{random_bits:016x}"
 
 
-def born_ms(request: str) -> int:
-    """When it was made, by the clock of whoever made it.  Raises ValueError that says how an id must look."""
-    match = _REQUEST.fullmatch(request)
-    if match is None:
+def born_ms(request: str) -> int | None:
+    """Return the timestamp of a request id, or None if the id is opaque.
+
+    Raises:
+        ValueError: The text cannot be a request id.
+    """
+    match = _TIMESTAMPED.fullmatch(request)
+    if match is not None:
+        return int(match[1])
+    if not (0 < len(request) <= MAX_ID_LENGTH and request.isascii() and request.isprintable()):
         raise ValueError(
-            f"{request[:80]!r} is no request id: expected Unix time in milliseconds, '-', and 8 to 64 letters or digits"
+            f"{request[:80]!r} is not a valid request id: use 1 to {MAX_ID_LENGTH} printable ASCII characters, "
+            "such as a UUID"
         )
-    return int(match[1])
+    return None

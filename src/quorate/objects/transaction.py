@@ -77,12 +77,17 @@ class Transaction:
         return cast("O", seen.now)
 
     def delete(self, target: Object) -> None:
-        """An object that `get` or `create` gave."""
+        """Delete an object that `get` or `create` returned, and cancel its scheduled calls."""
         seen = next((seen for seen in self._seen.values() if seen.now is target), None)
         if seen is None:
             raise ValueError(f"{target!r} is not of this transaction: get() it first")
         self._asked += seen.asked()
-        seen.now, seen.is_there = None, False
+        # The store cancels the tasks that it has. These are not committed yet. The list is shared with each `Later`.
+        for one in self._asked:
+            if one.what.owner(one.what.origin) == seen.name:
+                one.what = msgspec.structs.replace(one.what, url="", body=b"", headers=())
+        self._asked[:] = [one for one in self._asked if one.what.url or one.what.name]
+        seen.now, seen.is_there, seen.was_deleted = None, False, True
         seen.unchanged = seen.written
 
     def later(self, after_s: float = 0.0, name: str = "") -> Later:
@@ -105,8 +110,8 @@ class Transaction:
             data = None if seen.now is None else seen.kind.write(seen.now)
             if data == seen.blank:
                 data = None
-            if data != seen.unchanged:
-                writes.append(Write(seen.name, data))
+            if data != seen.unchanged or seen.was_deleted:
+                writes.append(Write(seen.name, data, seen.was_deleted))
         return tuple(writes)
 
     def has_seen(self, name: ObjectName) -> bool:
@@ -125,6 +130,7 @@ class _Seen:
         self.name = name
         self.written = state.state
         self.is_there = state.state is not None
+        self.was_deleted = False
         self.now = None if state.state is None else kind.read(name.key, state.revision or 0, state.state)
         if self.now is not None and state.revision is None:
             self.now._revision = pending

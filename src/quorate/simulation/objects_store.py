@@ -1,4 +1,4 @@
-"""The store of objects under observation: all replicas must agree, and revisions and time never go back."""
+"""The store of objects under observation: all replicas must agree, and revisions and log time never go back."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ class ObservedStore(Store):
         self._node = node
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
-        before = self.revision, self.time_ms, self.horizon_ms
+        before = self.revision, self.log_time_ms
         results = super().apply(commands, time_ms)
         self.commands += len(commands)
         self._agreement.applied(self._node, self.commands, crc32(repr((commands, time_ms, results)).encode()))
         self._check_order(before)
         return results
 
-    def _check_order(self, before: tuple[int, int, int]) -> None:
-        now = self.revision, self.time_ms, self.horizon_ms
+    def _check_order(self, before: tuple[int, int]) -> None:
+        now = self.revision, self.log_time_ms
         if any(later < earlier for earlier, later in zip(before, now, strict=True)):
-            text = f"node {self._node}: revision, time and horizon went from {before} to {now}"
+            text = f"node {self._node}: revision and log time went from {before} to {now}"
             self._agreement.violated("revision order", text)
 
     def checksum(self, part: bytes) -> int:
@@ -58,7 +58,7 @@ class ObservedStore(Store):
         return CountedLoader(super().restore(), self._loaded)
 
     def _install(self, index: TaskIndex, head: Head, tables: tuple[Table, ...]) -> None:
-        before = self.revision, self.time_ms, self.horizon_ms
+        before = self.revision, self.log_time_ms
         super()._install(index, head, tables)
         self._check_order(before)
 
@@ -70,5 +70,6 @@ class ObservedStore(Store):
         """Check that the whole state agrees with the others'."""
         rows = [[(key, table.get(key)) for key in table.keys(b"", None, len(table))] for table in self._tables()]
         due = [self.due(1 << 47, len(self.tasks), queue) for queue in range(QUEUES)]
-        state = (self.revision, self.time_ms, self.horizon_ms, rows, due)
+        forgotten = None if self.forgotten is None else self.forgotten.ranges
+        state = (self.revision, self.time_ms, self.horizon_ms, rows, due, forgotten, self.opaque_bytes)
         self._agreement.is_at(self._node, self.commands, crc32(repr(state).encode()))

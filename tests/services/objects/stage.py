@@ -13,6 +13,7 @@ from quorate.objects.messages import Later, ObjectName, Send
 from quorate.services.interface import DoorConfig
 from quorate.services.objects.door import ObjectsDoor
 from quorate.services.objects.outcome import Outcome
+from quorate.services.objects.quota import OpaqueKeyLimits
 from quorate.services.objects.service import make_service
 from quorate.simulation.cluster import ClusterSettings, SimulatedCluster
 from quorate.simulation.scheduler import Simulation
@@ -68,14 +69,14 @@ class NoFront:
 class Cluster:
     """Three nodes, and calls to their doors."""
 
-    def __init__(self, seed: int = 0, quota_bytes: int = 2 << 30) -> None:
+    def __init__(self, seed: int = 0, quota_bytes: int = 2 << 30, key_limits: OpaqueKeyLimits | None = None) -> None:
         self.requests: list[Send] = []
         self.statuses: list[int | None] = [503, 200]
         self._rolls = count(1000, 1000)
         self.methods = {"add": add, "count": show, "grow": grow, "hang": hang}
         code = Code(self.methods, {"move": move, "roll": self._roll}, self._outside)
         self.pace = Pace()
-        service = make_service(lambda: InlineWorker(code, Random(seed), self.pace), NoFront)
+        service = make_service(lambda: InlineWorker(code, Random(seed), self.pace), NoFront, key_limits)
         create_door = service.create_door
 
         def with_quota(store: Any, group: Any, config: DoorConfig) -> Any:

@@ -99,8 +99,8 @@ def test_repeating_a_request_changes_nothing_more(cluster: Cluster) -> None:
     assert cluster.add(0, APPLES, 0).answer == b"4"
     old = cluster.add(0, APPLES, 5, f"{cluster.time_ms() - 61_000}-too-old-a-request")
     assert old.problem is not None and old.problem.code == "too_old"
-    with pytest.raises(ValueError, match="is no request id"):
-        cluster.add(0, APPLES, 5, "nonsense")
+    with pytest.raises(ValueError, match="is not a valid request id"):
+        cluster.add(0, APPLES, 5, "x" * 256)
 
 
 def test_a_refusal_that_was_asked_for_again_stays(cluster: Cluster) -> None:

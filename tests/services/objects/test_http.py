@@ -139,7 +139,7 @@ def caller(server: quorate.Server) -> Caller:
         ("POST", "/jar/%ff/put", "{}", {}, 400, "what is percent-encoded must be UTF-8"),
         ("POST", "/jar/a/put", "count=1", {"content_type": "text/plain"}, 415, "-H 'content-type: application/json'"),
         ("POST", "/jar/a/put", '{"count":1}', {"host": "evil.example"}, 421, "this node listens on this machine only"),
-        ("POST", "/jar/a/put", '{"count":1}', {"idempotency_key": "7"}, 400, "idempotency-key: '7' is no request id"),
+        ("POST", "/jar/a/put", '{"count":1}', {"idempotency_key": "7" * 256}, 400, "1 to 255 printable ASCII"),
         ("POST", "/jar/a/put", '{"count":1}', {"quorate_timeout": "-1"}, 400, "quorate-timeout: -1: must be seconds"),
         ("POST", "/jar/a/smash", "{}", {}, 500, "Jar.smash raised RuntimeError: in a thousand pieces (test_http.py:"),
         ("POST", "/jar/a/fill", "{}", {}, 500, "`note` is not declared, so it would be lost"),

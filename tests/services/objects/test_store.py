@@ -9,7 +9,7 @@ import pytest
 
 from quorate.objects.messages import Later, ObjectName
 from quorate.services.objects import store as store_module
-from quorate.services.objects.commands import Commit, Postpone, Task, answer_key, object_key
+from quorate.services.objects.commands import Command, Commit, Postpone, Task, answer_key, object_key
 from quorate.services.objects.store import DAY_MS, KEPT_MS, NotTaken, Result, Store, Why
 from quorate.services.objects.task_index import TaskIndex
 
@@ -18,7 +18,7 @@ APPLES = object_key(ObjectName("stock", "apples"))
 PEARS = object_key(ObjectName("stock", "pears"))
 
 
-def apply(store: Store, *commands: Commit | Postpone, at_ms: int = NOW_MS) -> list[Result]:
+def apply(store: Store, *commands: Command, at_ms: int = NOW_MS) -> list[Result]:
     return store.apply([msgspec.msgpack.encode(command) for command in commands], at_ms)
 
 

@@ -11,8 +11,10 @@ from quorate.objects.messages import Call, Later, ObjectName, Problem
 from quorate.objects.requests import born_ms
 
 CHECKSUM_BYTES: Final = 4
-_BORN_BYTES: Final = 6
-_LAST_MS: Final = (1 << 8 * _BORN_BYTES) - 1
+BORN_BYTES: Final = 6
+_LAST_MS: Final = (1 << 8 * BORN_BYTES) - 1
+OPAQUE: Final = b"\xff" * BORN_BYTES
+"""Prefix of the result keys of opaque request ids. They sort after all timestamped ones."""
 
 
 def object_key(target: ObjectName) -> bytes:
@@ -27,21 +29,27 @@ def object_of(key: bytes) -> ObjectName:
 
 def answer_key(request: str) -> bytes:
     """Of the answer to a request: the oldest come first.  Raises ValueError for what is no request's id."""
-    return key_of_born(born_ms(request), request)
+    time_ms = born_ms(request)
+    return OPAQUE + request.encode() if time_ms is None else key_of_born(time_ms, request)
 
 
 def key_of_born(born_ms: int, request: str) -> bytes:
     """`answer_key`, where it is known when the request was born."""
-    return born_ms.to_bytes(_BORN_BYTES, "big") + request.encode()
+    return born_ms.to_bytes(BORN_BYTES, "big") + request.encode()
 
 
 def born_before(time_ms: int) -> bytes:
     """No answer to a request that was born before this time has a key that is not less."""
-    return min(max(time_ms, 0), _LAST_MS).to_bytes(_BORN_BYTES, "big")
+    return min(max(time_ms, 0), _LAST_MS).to_bytes(BORN_BYTES, "big")
+
+
+def time_of_key(key: bytes) -> int:
+    """Return the Unix time in milliseconds with which a key begins."""
+    return int.from_bytes(key[:BORN_BYTES], "big")
 
 
 def request_of(key: bytes) -> str:
-    return key[_BORN_BYTES:].decode()
+    return key[BORN_BYTES:].decode()
 
 
 def gist(target: ObjectName, call: Call) -> int:
@@ -87,6 +95,12 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     tasks: tuple[Task, ...] = ()
     done: tuple[str, ...] = ()
     """Tasks that this carries out."""
+    deleted: tuple[bytes, ...] = ()
+    """Keys of the objects whose tasks are cancelled, before `tasks` are added.
+
+    This is not derived from `writes`: an object may be deleted and created again in one commit, and older logs
+    must replay as they were first applied, when a deletion cancelled nothing.
+    """
 
 
 class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
@@ -96,4 +110,13 @@ class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     at_ms: int
 
 
-Command: TypeAlias = Commit | Postpone
+class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
+    """Does a bounded amount of maintenance. It takes no revision."""
+
+    expired_ms: int
+    """Results with opaque ids that were stored before this Unix time are deleted."""
+    time_ms: int | None = None
+    """Replaces the store's time, which an earlier leader with a fast clock has advanced."""
+
+
+Command: TypeAlias = Commit | Postpone | Sweep

@@ -22,16 +22,17 @@ from quorate.objects.messages import Call, Catalogue, ObjectName
 from quorate.services.interface import DoorConfig, Freshness, Group, Reading, Refused
 from quorate.services.objects.ahead import Ahead
 from quorate.services.objects.asking import MOST_IDS, Asker
-from quorate.services.objects.commands import answer_key, object_key, object_of
+from quorate.services.objects.commands import OPAQUE, answer_key, object_key, object_of
 from quorate.services.objects.lines import Asked, Lines
 from quorate.services.objects.looks import LOOK_AGAIN_S, Looks
 from quorate.services.objects.notes import Ask, Post
-from quorate.services.objects.outcome import Outcome, outcome_of
-from quorate.services.objects.quota import Quota
+from quorate.services.objects.outcome import Outcome, key_cache_full, outcome_of, unknown
+from quorate.services.objects.quota import OpaqueKeyLimits, Quota
 from quorate.services.objects.runs import Runs
 from quorate.services.objects.showcase import ObjectsShowcase
 from quorate.services.objects.store import Result, Store
 from quorate.services.objects.submissions import Submissions, Waiter
+from quorate.services.objects.sweeper import Sweeper
 from quorate.services.objects.table import Row
 from quorate.services.objects.tasks import PATIENCE_MS, Tasks
 from quorate.services.objects.works import Works
@@ -78,6 +79,7 @@ class ObjectsDoor:
         config: DoorConfig,
         worker: Worker,
         create_front: Callable[[ObjectsDoor, DoorConfig], Front],
+        key_limits: OpaqueKeyLimits,
     ) -> None:
         self._store: Final = store
         self._group: Final = group
@@ -91,6 +93,8 @@ class ObjectsDoor:
         self._asker: Final = Asker(store, group, self._carry_out, self._post)
         self._runs: Final = Runs(store, group, self._submissions, self._works, ahead, self._lines, self._asker, quota)
         self._tasks: Final = Tasks(store, group, self._works, self._lines, self._run_task)
+        self._key_limits: Final = key_limits
+        self._sweeper: Final = Sweeper(store, group, self._lines.leads, key_limits.retention_ms)
         self._unfit_ms = 0
         """If this node still leads then without the code that its leader needs, another one should."""
         self._passed_on: dict[str, Asked] = {}
@@ -126,6 +130,10 @@ class ObjectsDoor:
 
         Raises ValueError where the call's request is no request's id.  Empty: it gets one.
         """
+        if call.request and self._lacks_room_for(call.request):
+            ask = partial(self._asker.ask, target, call, deadline_s, tell, again=again)
+            self._start(self._ask_if_admitted(call.request, deadline_s, ask, tell))
+            return
         if self._room.is_set() and freshness is None:
             self._asker.ask(target, call, deadline_s, tell, again=again)
             return
@@ -156,6 +164,31 @@ class ObjectsDoor:
             lambda tell: self.ask(target, call, tell, again=again, freshness=freshness, deadline_s=deadline_s)
         )
 
+    def _lacks_room_for(self, request: str) -> bool:
+        """Return whether the id is opaque and new while the cache is full, according to this node's store."""
+        if not len(self._store.retained) or not self._key_limits.is_full(self._store):
+            return False
+        key = answer_key(request)
+        return key >= OPAQUE and self._store.answers.get(key) is None
+
+    async def _refusal_of(self, request: str, deadline_s: float) -> Outcome | None:
+        """Repeat `_lacks_room_for` after a read index: a lagging node must not refuse the retry of a known key."""
+        try:
+            async with asyncio.timeout(deadline_s):
+                await self._read_until_confirmed(STRONG)
+        except TimeoutError:
+            return unknown()
+        return key_cache_full() if self._lacks_room_for(request) else None
+
+    async def _ask_if_admitted(
+        self, request: str, deadline_s: float, ask: Callable[[], None], tell: Callable[[Outcome], None]
+    ) -> None:
+        refusal = await self._refusal_of(request, deadline_s)
+        if refusal is None:
+            await self._ask_later(ask)
+        else:
+            tell(refusal)
+
     async def _ask_later(self, ask: Callable[[], None]) -> None:
         await self._room.wait()
         ask()
@@ -176,15 +209,13 @@ class ObjectsDoor:
         await self._room.wait()
         return await self._identified(
             request,
+            deadline_s,
             lambda request: self._runs.run(transaction, arguments, request, again=again, deadline_s=deadline_s),
         )
 
     async def list(self, kind: str, after_key: str = "", limit: int = 100, freshness: Freshness = STRONG) -> Page:
         """Keys of a class's objects behind `after_key`.  Waits while nobody can tell what is current."""
-        reading = await self._read(freshness)
-        while reading is None:
-            await asyncio.sleep(LOOK_AGAIN_S)
-            reading = await self._read(freshness)
+        reading = await self._read_until_confirmed(freshness)
         start = object_key(ObjectName(kind, after_key)) + (b"\0" if after_key else b"")
         limit = min(max(limit, 1), MAX_PAGE)
         keys = self._store.objects.keys(start, f"{kind}\1".encode(), limit + 1)
@@ -205,17 +236,25 @@ class ObjectsDoor:
         """The answer is `true` if there was such an object.  Raises ValueError where `request` is no request's id."""
         await self._room.wait()
         return await self._identified(
-            request, lambda request: self._runs.delete(target, request, again=again, deadline_s=deadline_s)
+            request, deadline_s, lambda request: self._runs.delete(target, request, again=again, deadline_s=deadline_s)
         )
 
-    async def _identified(self, request: str, work: Callable[[str], Awaitable[Outcome]]) -> Outcome:
+    async def _identified(self, request: str, deadline_s: float, work: Callable[[str], Awaitable[Outcome]]) -> Outcome:
         """Do work under the id of its request, or under one that is made here."""
         if request:
-            return await work(request)
+            refusal = await self._refusal_of(request, deadline_s) if self._lacks_room_for(request) else None
+            return await work(request) if refusal is None else refusal
         attempts = MOST_IDS
         while self._asker.ids.was_behind(outcome := await work(self._asker.ids.make()[0])) and attempts > 1:
             attempts -= 1
         return outcome
+
+    async def _read_until_confirmed(self, freshness: Freshness) -> Reading:
+        reading = await self._read(freshness)
+        while reading is None:
+            await asyncio.sleep(LOOK_AGAIN_S)
+            reading = await self._read(freshness)
+        return reading
 
     async def _read(self, freshness: Freshness) -> Reading | None:
         read: asyncio.Future[Reading | None] = asyncio.get_running_loop().create_future()
@@ -308,6 +347,7 @@ class ObjectsDoor:
     def leadership_changed(self, leadership: Leadership) -> None:
         self._lines.lead(leadership)
         self._tasks.lead()
+        self._sweeper.tick()
         self._asker.leadership_changed(leadership)
         self._runs.leadership_changed(leadership)
 
@@ -325,6 +365,7 @@ class ObjectsDoor:
         self._looks.tick(now_ms)
         self._asker.tick(now_ms)
         self._tasks.tick()
+        self._sweeper.tick()
         is_needed = self._lines.waiting() or self._passed_on
         if self._works.catalogue is not None or not self._lines.leads() or not is_needed:
             self._unfit_ms = now_ms + UNFIT_MS

@@ -11,7 +11,7 @@
 
 Headers of a request, all of them optional:
 
-    idempotency-key: 1766348326123-5f0c2e9ab1     whoever repeats a request repeats this; Unix time in ms, then chance
+    idempotency-key: 1766348326123-5f0c2e9ab1     the same for each retry; timestamped, or opaque such as a UUID
     quorate-consistency: bounded; max-age=0.5     of a GET: strong, bounded, session or eventual
     quorate-token: 17                             of a client's last answer, for its session
     quorate-timeout: 2.5                          seconds

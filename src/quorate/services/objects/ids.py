@@ -27,7 +27,7 @@ class RequestIds:
         """With its `commands.answer_key`."""
         self._made += 1
         born_ms = self._store.timely_ms(self._group.wall_ms() + self._ahead_ms)
-        request = f"{born_ms:010}-{self._name}{self._made}"
+        request = f"{born_ms:013}-{self._name}{self._made}"
         return request, key_of_born(born_ms, request)
 
     def was_behind(self, outcome: Outcome) -> bool:

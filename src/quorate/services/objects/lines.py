@@ -358,7 +358,7 @@ class Lines:
     def _is_over(self, asked: Asked) -> bool:
         """It took effect before, or never will.  Whoever waits is told."""
         if asked.task:
-            if self._store.tasks.get(asked.task) is None:
+            if not self._store.has_task(asked.task):
                 self._tell(asked, Outcome())
                 return True
             return False

@@ -99,6 +99,14 @@ def over_quota() -> Outcome:
     return _problem("unavailable", OVER_QUOTA, text)
 
 
+def key_cache_full() -> Outcome:
+    text = (
+        "this attempt was not executed: the cache of opaque idempotency keys is full; retry later with the same key, "
+        "or raise objects.idempotency_cache_bytes, or lower objects.idempotency_retention_s"
+    )
+    return _problem("unavailable", "IdempotencyCacheFull", text)
+
+
 def unknown() -> Outcome:
     text = "whether it was carried out is not known yet; repeating it under the same request id is safe"
     return _problem("unknown", "OutcomeUnknown", text)

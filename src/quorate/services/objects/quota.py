@@ -5,6 +5,7 @@ The node decides before it proposes, never the store: the quota is a setting, an
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -15,6 +16,19 @@ from quorate.services.objects.table import Table
 
 ROW_BYTES: Final = 300
 """An object or a task takes about so much memory beside its key and data."""
+
+
+@dataclass(frozen=True, slots=True)
+class OpaqueKeyLimits:
+    """Limits on the cached results of requests with opaque idempotency keys."""
+
+    retention_ms: int = 86_400_000
+    cache_bytes: int = 256 << 20
+
+    def is_full(self, store: Store) -> bool:
+        """Return whether new opaque keys must be refused. Each key has a row in two tables."""
+        retained = store.retained
+        return ROW_BYTES * len(retained) + 2 * retained.key_bytes + store.opaque_bytes >= self.cache_bytes
 
 
 class Quota:

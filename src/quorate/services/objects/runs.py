@@ -300,6 +300,7 @@ class Runs:
                         ((key, revision),),
                         ((key, None),),
                         ((told_key, msgspec.msgpack.encode(Told(told, None, about))),),
+                        deleted=(key,),
                     )
                     await self._leader()
                     submitted = _Submitted()
@@ -368,7 +369,7 @@ class Runs:
         """What is known of the request without running it."""
         token = self._group.token()
         if trip.task:
-            return Outcome(token=token) if self._store.tasks.get(trip.task) is None else None
+            return None if self._store.has_task(trip.task) else Outcome(token=token)
         answer = self._store.answers.get(trip.answer_key)
         if answer is not None:
             return told_again(answer[1], token, trip.gist())
@@ -400,6 +401,7 @@ class Runs:
             () if trip.task else ((trip.answer_key, told),),
             tuple(Task(later, object_key(later.origin) if later.origin else b"") for later in done.later),
             (trip.task.decode(),) if trip.task else (),
+            tuple(object_key(write.target) for write in done.writes if write.was_deleted),
         )
         if self._quota.refuses(command):
             return unknown() if trip.in_doubt else over_quota()

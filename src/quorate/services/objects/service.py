@@ -7,15 +7,18 @@ from collections.abc import Callable
 from quorate.objects.interface import Worker
 from quorate.services.interface import DoorConfig, Group, Service
 from quorate.services.objects.door import Front, ObjectsDoor
+from quorate.services.objects.quota import OpaqueKeyLimits
 from quorate.services.objects.store import Store
 
 
 def make_service(
-    create_worker: Callable[[], Worker], create_front: Callable[[ObjectsDoor, DoorConfig], Front]
+    create_worker: Callable[[], Worker],
+    create_front: Callable[[ObjectsDoor, DoorConfig], Front],
+    key_limits: OpaqueKeyLimits | None = None,
 ) -> Service:
     """One of these for each node.  `create_worker`: who runs the user's code; `create_front`: the clients' listener."""
 
     def create_door(store: Store, group: Group, config: DoorConfig) -> ObjectsDoor:
-        return ObjectsDoor(store, group, config, create_worker(), create_front)
+        return ObjectsDoor(store, group, config, create_worker(), create_front, key_limits or OpaqueKeyLimits())
 
     return Service("objects", Store, create_door)

@@ -10,7 +10,9 @@ import msgspec
 from quorate import formats
 from quorate.services.objects.table import Rows, Table
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
+"""Version 1 has only the first three tables, and its head ends with `counts`."""
+TABLES: Final = 5
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
@@ -23,6 +25,9 @@ class Head(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_f
     horizon_ms: int
     counts: tuple[int, ...]
     """Rows of each table."""
+    log_time_ms: int | None = None
+    forgotten: tuple[tuple[int, int], ...] | None = None
+    opaque_bytes: int = 0
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):
@@ -80,7 +85,7 @@ class SnapshotLoader:
     def feed(self, slice_: bytes) -> None:
         """Raises ValueError where the bytes are not a slice of such a snapshot, UnknownFormat."""
         if self._head is None:
-            formats.check_item("the snapshot of objects", slice_, 1, FORMAT_VERSION)
+            formats.check_item("the snapshot of objects", slice_, 1, 1, FORMAT_VERSION)
         try:
             part = self._decode(slice_)
         except msgspec.MsgspecError as error:
@@ -102,4 +107,4 @@ class SnapshotLoader:
         found = tuple(map(len, self._tables))
         if self._head is None or found != self._head.counts:
             raise ValueError(f"snapshot: expected {self._head}, found {found} rows")
-        self._install(self._head, self._tables)
+        self._install(self._head, (*self._tables, *(Table() for _ in range(len(found), TABLES))))

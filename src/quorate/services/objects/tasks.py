@@ -123,7 +123,7 @@ class Tasks:
     def _told(self, key: bytes, task: Task, outcome: Outcome) -> None:
         """Where it was carried out, or refused for good, the task is gone already."""
         problem = outcome.problem
-        if problem is not None and self._store.tasks.get(key) is not None:
+        if problem is not None and self._store.has_task(key):
             if problem.name == OVER_QUOTA:
                 # It is not the task's fault, so it is never given up.  But it must not stay in front of the others.
                 self._try_later(key, task, problem.message)
