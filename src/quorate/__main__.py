@@ -10,8 +10,14 @@ def run() -> None:
         sys.exit(130)
 
 
+def runs_node(arguments: list[str]) -> bool:
+    """Return whether the command runs a node in this process, rather than in child processes or not at all."""
+    has_config = any(argument.partition("=")[0] == "--config" for argument in arguments)
+    return arguments[:1] == ["node"] or (arguments[:1] == ["serve"] and has_config)
+
+
 def _run() -> None:
-    if sys.argv[1:2] == ["node"]:
+    if runs_node(sys.argv[1:]):
         from quorate.compilation.finder import State, use_compiled
 
         found = use_compiled()

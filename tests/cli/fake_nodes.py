@@ -121,6 +121,12 @@ def status_of(
         "log_segments": 1,
         "log_full": False,
         "endpoints": {"zookeeper": f"127.0.0.1:{2181 + node}", "peer": "", "admin": admins[node]},
+        "settings": {
+            "node": node,
+            "services": ["zookeeper"],
+            "members": {str(member): f"127.0.0.1:{3181 + member}" for member in range(len(admins))},
+            "listen": {"admin": admins[node], "zookeeper": f"127.0.0.1:{2181 + node}"},
+        },
         **more,
     }
 

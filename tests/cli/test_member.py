@@ -10,14 +10,13 @@ import threading
 import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
-from quorate.node.config import TlsConfig, make_config
+from quorate.node.config import make_config
 from tests.cli.fake_nodes import CLUSTER_ID, cluster, http, listener, member_of, status_of
 
 
@@ -246,18 +245,16 @@ def test_add_says_how_to_start_the_node(lab: Lab) -> None:
     assert (config.secret, config.tls) == (None, None)
 
 
-def test_add_to_a_protected_cluster_says_what_the_node_must_show(lab: Lab) -> None:
-    protection = {"secret": "/etc/quorate/secret", "peers_speak_tls": True}
-    lab.steps = [protection, {"version": 2, "members": {3: NEW}, **protection}]
+@pytest.mark.parametrize(
+    ("settings", "advice"), [(None, "a copy of node 0's configuration file"), ({"services": []}, "`Replicated`")]
+)
+def test_add_prints_no_configuration_if_it_cannot_print_a_complete_one(lab: Lab, settings: Any, advice: str) -> None:
+    lab.steps = [{"settings": settings}, {"version": 2, "members": {3: NEW}}]
     lab._decided = True
     with lab.running() as admins:
         result = member("add", "3", "10.0.0.4:3181", "--endpoint", admins[0])
-    settings = re.search(r"  cluster = .*?\n\n", result.output, re.DOTALL)
-    assert settings is not None, result.output
-    config = make_config(tomllib.loads(settings[0]), folder=Path("/etc"))
-    assert config.secret == Path("/etc/quorate/secret")
-    assert config.tls == TlsConfig(Path("/etc/node-3.pem"), Path("/etc/node-3.key"), ca=Path("/etc/ca.pem"))
-    assert "quorate certs node 3 10.0.0.4" in settings[0]
+    assert advice in result.output
+    assert "cluster = " not in result.output
 
 
 def test_add_of_a_node_that_waits_already(lab: Lab) -> None:

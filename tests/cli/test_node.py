@@ -95,7 +95,7 @@ def test_flags_win_over_the_file(tmp_path: Path, started: list[NodeConfig]) -> N
         (("--listen-admin", "x"), 'listen.admin = "x": must be "host:port"'),
         (("--set", "timing.heartbeat=1"), "timing.heartbeat: no such setting; known are timing.election_timeout_ms"),
         (("--set", "members.0=0.0.0.0:1"), "must be an address that the other nodes can connect to"),
-        (("--set", "timing=1"), "timing = 1: must be a section, [timing]"),
+        (("--set", "timing=1"), 'timing = "1": must be a section, [timing]'),
     ],
 )
 def test_a_wrong_setting_is_refused(
@@ -136,3 +136,24 @@ def test_closing_the_pipe_stops_the_process() -> None:
         assert process.poll() is None
         os.close(write_end)
         assert process.wait(timeout=20) == -signal.SIGTERM
+
+
+def test_set_converts_each_value_to_the_type_of_its_setting(tmp_path: Path, started: list[NodeConfig]) -> None:
+    settings = (
+        *("join=true", "cluster=2026", "name=true", "timing.election_timeout_ms=1_000", "insecure=true"),
+        *("audit.requests=reads,writes", 'admin.hosts=["a.example", "b.example"]', "services=etcd"),
+    )
+    result = run(tmp_path, *(f"--set={setting}" for setting in settings))
+    assert result.exit_code == 5, result.output
+    (config,) = started
+    assert (config.join, config.cluster, config.name, config.timing.election_timeout_ms) == (True, "2026", "true", 1000)
+    assert (config.audit.requests, config.admin.hosts) == (("reads", "writes"), ("a.example", "b.example"))
+    assert config.services == ("etcd",) and "peer" in config.insecure
+    assert "must be true" in run(tmp_path, "--set", "join=yes").output
+
+
+def test_admin_hosts_alone_do_not_protect_the_admin_listener(tmp_path: Path, started: list[NodeConfig]) -> None:
+    settings = ("listen.admin=0.0.0.0:4181", "tls.cert=a.pem", "tls.key=a.key", "admin.hosts=a.example")
+    result = run(tmp_path, *(f"--set={setting}" for setting in settings))
+    assert "whoever connects could change the cluster" in result.output
+    assert not started

@@ -11,15 +11,17 @@ import pytest
 from click.testing import CliRunner, Result
 
 from quorate.cli.access import Access
-from quorate.cli.admin import Endpoints
+from quorate.cli.admin import Endpoints, NodeAnswer, Unreachable, fetch_status
 from quorate.cli.cluster_folder import locked_folder, open_cluster, write_node_config
 from quorate.cli.endpoints import DEFAULT_ENDPOINTS, command_line, default_endpoints
 from quorate.cli.here import DATA, endpoints_here
 from quorate.cli.local_cluster import node_config
 from quorate.cli.main import main
 from quorate.cli.ports import BasePorts
-from quorate.node.addresses import parse_address
+from quorate.node.addresses import Address, parse_address
+from quorate.testing.cluster import Cluster
 from tests.cli.fake_nodes import cluster, http, listener, status_of, with_etcd
+from tests.processes.cluster import eventually
 
 
 def ask(*endpoints: str, as_json: bool = False) -> Result:
@@ -153,8 +155,52 @@ def test_a_former_leader_does_not_hide_the_new_one() -> None:
 
     with cluster(status) as admins:
         result = ask(admins[0])
-    assert result.exit_code == 0
+    assert result.exit_code == 1
     assert "node 1 leads in term 4" in result.output
+    assert "node 0 is partitioned: it does not follow node 1" in result.output
+
+
+@pytest.mark.parametrize(("reporter", "lost"), [(0, 2), (2, 0)])
+def test_a_connection_to_the_leader_that_is_down_in_one_direction_is_a_partition(reporter: int, lost: int) -> None:
+    def status(node: int, admins: list[str]) -> Any:
+        said = status_of(node, admins)
+        said["members"][lost]["connected"] = node != reporter
+        return said
+
+    with cluster(status) as admins:
+        result = ask(admins[0], as_json=True)
+    assert result.exit_code == 1
+    [message] = json.loads(result.output)["partitions"]
+    assert message.startswith("node 2 is partitioned: it has no connection to node 0")
+
+
+def test_a_node_that_neither_the_command_nor_the_leader_reaches_is_a_partition() -> None:
+    async def fetch(address: Address, access: Access, timeout_s: float) -> NodeAnswer:
+        if str(address) == admins[2]:
+            raise Unreachable("no answer within 2 s")
+        return await fetch_status(address, access, timeout_s)
+
+    def status(node: int, admins: list[str]) -> Any:
+        said = status_of(node, admins)
+        said["members"][2]["connected"] = False
+        return said
+
+    with cluster(status) as admins, patch("quorate.cli.cluster_view.fetch_status", fetch):
+        result = ask(admins[0])
+    assert result.exit_code == 1
+    assert "node 2 is down or partitioned" in result.output
+
+
+@pytest.mark.thorough
+@pytest.mark.processes
+def test_a_real_partition_fails_the_command_until_it_heals() -> None:
+    with Cluster() as nodes:
+        with nodes.partition() as partition:
+            nodes.wait_ready()
+            result = ask(nodes.addresses[partition.node])
+            assert result.exit_code == 1
+            assert f"node {partition.node} is partitioned" in result.output
+        eventually(lambda: ask(nodes.addresses[0]).exit_code == 0, "the partition has healed")
 
 
 def test_followers_of_an_earlier_term_do_not_count() -> None:

@@ -7,10 +7,12 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
 
+from quorate.__main__ import run
 from quorate.cli.main import main
 from quorate.compilation import build
 from quorate.compilation.finder import DIGEST, FILES, State, digest_of, state
@@ -103,3 +105,23 @@ def test_a_simulated_run_is_the_same_to_the_last_byte() -> None:
     )
     assert (Path(source).suffix, Path(library).suffix) == (".py", ".so")
     assert digest == compiled_digest
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("node --config node.toml", True),
+        ("serve shop.py --config node.toml", True),
+        ("serve --config=node.toml shop.py", True),
+        ("serve shop.py", False),
+        ("recover --config node.toml", False),
+    ],
+)
+def test_every_command_that_runs_a_node_loads_the_compiled_modules(arguments: str, expected: bool) -> None:
+    with (
+        patch("sys.argv", ["quorate", *arguments.split()]),
+        patch("quorate.compilation.finder.use_compiled") as use_compiled,
+        patch("quorate.cli.main.main"),
+    ):
+        run()
+    assert use_compiled.called == expected

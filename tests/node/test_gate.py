@@ -167,7 +167,7 @@ def test_clients_of_services_are_operators_only_by_the_same_authority(tmp_path: 
     assert [gate.permits(*each) for each in asked] == [True, False, False, False]
     assert Gate(config(tmp_path)).permits(ANYBODY, "etcd"), "nobody can say who he is"
     (tmp_path / "o").touch(0o600)
-    assert Gate(config(tmp_path, admin={"operators": "o"})).permits(ANYBODY, "etcd"), "clients cannot"
+    assert not Gate(config(tmp_path, admin={"operators": "o"})).permits(ANYBODY, "etcd"), "it takes a token"
 
 
 # --- files -------------------------------------------------------------------------------------

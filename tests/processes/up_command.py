@@ -57,6 +57,11 @@ class UpCommand:
         assert self._process is not None
         return self._process.wait(READY_S)
 
+    def send(self, number: signal.Signals) -> None:
+        """Send a signal without waiting for the process to exit."""
+        assert self._process is not None
+        self._process.send_signal(number)
+
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
         """Ask it to stop, if it runs; returns its exit code."""
         assert self._process is not None

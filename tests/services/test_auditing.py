@@ -47,8 +47,8 @@ class Notes:
         self.who.add(who)
         self.taken.append((call, about, outcome))
 
-    def refuse(self, listener: str, who: Principal, origin: str, call: str, why: str) -> None:
-        self.taken.append((call, who.name, why))
+    def refuse(self, listener: str, who: Principal, origin: str, call: str, why: str, about: object = None) -> None:
+        self.taken.append((call, about or who.name, why))
 
 
 EVERYTHING = [(True, True), (True, False), (False, True)]
@@ -103,7 +103,43 @@ def test_whoever_is_not_let_in_is_always_noted() -> None:
         ask("AuthEnable", pb.AuthEnableRequest())
         ask("Authenticate", pb.AuthenticateRequest(name="root", password="wrong"))
         ask("Authenticate", pb.AuthenticateRequest(name="root", password="right"))
-    assert notes.taken == [("Auth/Authenticate", "root", EtcdError.AUTH_FAILED.message)]
+        ask("UserDelete", pb.AuthUserDeleteRequest(name="root"))
+    assert notes.taken[3:] == [
+        ("Auth/Authenticate", "root", EtcdError.AUTH_FAILED.message),
+        ("Auth/UserDelete", {"user": "root"}, EtcdError.NO_USER.message),
+    ]
+
+
+def test_snapshots_alarms_users_and_roles_are_always_logged() -> None:
+    notes = Notes(reads=False, writes=False)
+    grant = pb.AuthRoleGrantPermissionRequest(name="r")
+    grant.perm.key, grant.perm.permType = b"k", grant.perm.WRITE
+    raise_alarm = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=255, alarm=pb.NOSPACE)
+    requests: list[tuple[str, Any, object]] = [
+        ("Auth/UserAdd", pb.AuthUserAddRequest(name="u", password="secret"), {"user": "u"}),
+        ("Auth/UserChangePassword", pb.AuthUserChangePasswordRequest(name="u", password="secret"), {"user": "u"}),
+        ("Auth/RoleAdd", pb.AuthRoleAddRequest(name="r"), {"role": "r"}),
+        ("Auth/RoleGrantPermission", grant, {"role": "r", "permission": "WRITE", "key": "k"}),
+        ("Auth/UserGrantRole", pb.AuthUserGrantRoleRequest(user="u", role="r"), {"user": "u", "role": "r"}),
+        ("Auth/UserRevokeRole", pb.AuthUserRevokeRoleRequest(name="u", role="r"), {"user": "u", "role": "r"}),
+        (
+            "Auth/RoleRevokePermission",
+            pb.AuthRoleRevokePermissionRequest(role="r", key=b"k"),
+            {"role": "r", "key": "k"},
+        ),
+        ("Auth/RoleDelete", pb.AuthRoleDeleteRequest(role="r"), {"role": "r"}),
+        ("Auth/UserDelete", pb.AuthUserDeleteRequest(name="u"), {"user": "u"}),
+        ("Auth/AuthDisable", pb.AuthDisableRequest(), None),
+        ("Maintenance/Defragment", pb.DefragmentRequest(), None),
+        ("Maintenance/Alarm", raise_alarm, {"action": "ACTIVATE", "alarm": "NOSPACE", "id": "ff"}),
+    ]
+    with serving(1, EtcdOptions(bcrypt_cost=4), audit=notes) as doors:
+        for name, request, _ in requests:
+            doors.ask(f"/etcdserverpb.{name}", request, pb.AuthEnableResponse)
+        doors.ask("/etcdserverpb.Maintenance/Alarm", pb.AlarmRequest(), pb.AlarmResponse)
+        snapshot: Any = doors.channel().unary_stream("/etcdserverpb.Maintenance/Snapshot")
+        assert list(snapshot(b""))
+    assert notes.taken == [*((name, about, "ok") for name, _, about in requests), ("Maintenance/Snapshot", None, "ok")]
 
 
 def test_a_caller_of_objects_who_is_not_let_in_is_noted() -> None:
@@ -178,7 +214,7 @@ def test_changes_of_members_and_leaders_are_always_noted() -> None:
     assert notes.taken == [
         ("Cluster/MemberAdd", {"urls": ["http://10.0.0.4:3181"]}, "ok"),
         ("Cluster/MemberRemove", {"id": "ff"}, "etcdserver: member not found"),
-        ("Maintenance/MoveLeader", None, ONLY_OPERATORS),
+        ("Maintenance/MoveLeader", "", ONLY_OPERATORS),
     ]
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ import h11
 import msgspec
 
 from quorate.cli.access import Access
+from quorate.net.principal import principal_of
 from quorate.node.addresses import WILDCARD_HOSTS, Address, parse_address
 from quorate.node.protection import is_loopback
 from quorate.services.etcd.options import ADMIN_METHOD
@@ -25,6 +27,8 @@ from quorate.services.etcd.options import ADMIN_METHOD
 MAX_ANSWER_BYTES = 8 << 20
 _UNKNOWN_SIGNER = (18, 19, 20)
 """OpenSSL's codes."""
+_HOST_MISMATCH = (62, 64)
+"""OpenSSL's codes for a certificate that names another host or IP address."""
 MAX_PROBLEM_BYTES = 1000
 """Of an answer that is no backup, to be shown."""
 
@@ -129,9 +133,12 @@ class NodeStatus(msgspec.Struct, frozen=True):
     log_bytes: int = 0
     log_full: bool = False
     endpoints: Mapping[str, str] = {}
-    secret: str | None = None
-    """The file with what nodes prove themselves with to one another."""
-    peers_speak_tls: bool = False
+    settings: Mapping[str, Any] | None = None
+    """The node's configuration, in the shape of the TOML file.  None if the node is too old to report it."""
+    protections: Mapping[str, tuple[str, ...]] = {}
+    """Listener -> what restricts access to it (`config.protections`)."""
+    trusted_cas: Mapping[str, tuple[str, ...]] = {}
+    """Listener -> SHA-256 fingerprints of the CAs whose certificates it accepts."""
     certificates_end: Mapping[str, float] = {}
     """Listener -> when its certificate ends, in Unix time."""
 
@@ -160,6 +167,10 @@ class Verdict(msgspec.Struct, frozen=True):
 
 class NoAnswer(Exception):
     """Nothing that can be used came from an address; the message says why, without the address."""
+
+
+class Unreachable(NoAnswer):
+    """The address timed out or has no route.  Unlike a refused connection, this may be a network partition."""
 
 
 class NotAllowed(NoAnswer):
@@ -339,7 +350,7 @@ async def _bounded(question: Awaitable[_Answer], timeout_s: float, access: Acces
         async with asyncio.timeout(timeout_s):
             return await _named(question, access)
     except TimeoutError as error:
-        raise NoAnswer(f"no answer within {timeout_s:g} s") from error
+        raise Unreachable(f"no answer within {timeout_s:g} s") from error
 
 
 async def _named(question: Awaitable[_Answer], access: Access) -> _Answer:
@@ -356,7 +367,8 @@ async def _named(question: Awaitable[_Answer], access: Access) -> _Answer:
     except ssl.SSLError as error:
         raise NoAnswer(f"it speaks no TLS, or does not accept the certificate ({error.reason})") from error
     except OSError as error:
-        raise NoAnswer(error.strerror or str(error)) from error
+        kind = Unreachable if error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH) else NoAnswer
+        raise kind(error.strerror or str(error)) from error
     except UnicodeError as error:
         raise NoAnswer(f"there can be no host of this name ({error})") from error
     except h11.RemoteProtocolError as error:
@@ -391,7 +403,7 @@ async def _exchange(
     if body is not None:
         request += http.send(h11.Data(data=body)) or b""
     request += http.send(h11.EndOfMessage()) or b""
-    reader, writer = await asyncio.open_connection(*address, ssl=access.tls)
+    reader, writer = await _connect(address, access)
     try:
         connected()
         writer.write(request)
@@ -411,6 +423,26 @@ async def _exchange(
                 return status
     finally:
         writer.close()
+
+
+async def _connect(address: Address, access: Access) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to an admin listener.
+
+    The listener is on 127.0.0.1 by default, and a node's certificate rarely names that address.  On a loopback address
+    the command therefore also accepts any node certificate from the trusted CA, as the nodes do among themselves.
+    """
+    try:
+        return await asyncio.open_connection(*address, ssl=access.tls)
+    except ssl.SSLCertVerificationError as error:
+        if error.verify_code not in _HOST_MISMATCH or not is_loopback(address.host):
+            raise
+        # An empty host name turns off only the name check.  The certificate chain is still verified.
+        reader, writer = await asyncio.open_connection(*address, ssl=access.tls, server_hostname="")
+        holder = principal_of(writer.transport).holder
+        if holder is None or holder.kind != "node":
+            writer.close()
+            raise
+        return reader, writer
 
 
 async def _four_letter_word(address: Address, access: Access, word: bytes) -> bytes:

@@ -15,6 +15,7 @@ from quorate.cli.admin import (
     NodeAnswer,
     NodeStatus,
     NotAllowed,
+    Unreachable,
     fetch_status,
     find_admin,
     reachable,
@@ -40,6 +41,8 @@ class NodeView:
     admin: Address | None
     answer: NodeAnswer | None
     problem: str = ""
+    is_unreachable: bool = False
+    """The request timed out or found no route."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +104,25 @@ class ClusterView:
         }
         return full + waiting + sorted(alarms)
 
+    def partitions(self) -> list[str]:
+        """Return one message for each member that is cut off from a leader which the quorum follows."""
+        statuses = {status.node: status for status in self.statuses()}
+        messages: dict[int, str] = {}
+        for group_id, service in self.services().items():
+            agreement = self.agreement(group_id)
+            if agreement is None or group_id == CLUSTER_GROUP:
+                continue
+            leader = statuses[agreement.leader]
+            members = {member.node for member in leader.members if not member.leaving} - {leader.node}
+            for view in self.nodes:
+                if view.node in members and (symptom := _partition_symptom(view, leader, group_id)):
+                    messages.setdefault(
+                        view.node,
+                        f"node {view.node} {symptom} node {leader.node}, the leader of {service}. "
+                        "Check the node and the network between the peer ports",
+                    )
+        return [messages[node] for node in sorted(messages)]
+
     def differences(self) -> list[str]:
         """Between what nodes hold, for people: a sentence for each service."""
         in_doubt: dict[str, set[int]] = {}
@@ -157,6 +179,27 @@ class ClusterView:
         return highest
 
 
+def _partition_symptom(view: NodeView, leader: NodeStatus, group_id: int) -> str | None:
+    """Return how a member is cut off from a group's leader, as the middle of a sentence, or None if it is not."""
+    if view.answer is None:
+        is_lost = view.is_unreachable and not _is_connected(leader, view.node)
+        return "is down or partitioned: it responds neither to this command nor to" if is_lost else None
+    status = view.answer.status
+    if status.state != "member":
+        return None
+    if not (_is_connected(leader, status.node) and _is_connected(status, leader.node)):
+        return "is partitioned: it has no connection to"
+    # A connection through a network that silently drops packets stays open for a while.
+    if any(group.group == group_id and group.leader != leader.node for group in status.groups):
+        return "is partitioned: it does not follow"
+    return None
+
+
+def _is_connected(status: NodeStatus, peer: int) -> bool:
+    """Return False if the node reports that its connection to a peer is down."""
+    return all(member.connected for member in status.members if member.node == peer)
+
+
 def heading_of(words: Iterable[str]) -> str:
     """Of a column with generations: each protocol's own word."""
     return "/".join(dict.fromkeys(words)) or "term"
@@ -183,7 +226,7 @@ async def view_members(
             answer = await fetch_status(admin, access, ANSWER_TIMEOUT_S)
             admins_of(answer.status)
         except NoAnswer as error:
-            return NodeView(node, admin, None, str(error))
+            return NodeView(node, admin, None, str(error), isinstance(error, Unreachable))
         status = answer.status
         if (status.cluster, status.node) != (cluster, node):
             return NodeView(node, admin, None, f"node {status.node} of cluster {status.cluster} answers there")

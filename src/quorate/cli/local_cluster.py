@@ -111,8 +111,11 @@ async def run_cluster(
         supervisor.stop()
         say(f"\n{number.name}: stopping all nodes (once more to kill them) ...")
 
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, stop, number)
+    # nohup sets SIGHUP to "ignore", and installing a handler would undo that.
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
+        loop.add_signal_handler(signal.SIGHUP, stop, signal.SIGHUP)
     nodes = "1 node" if mark.nodes == 1 else f"{mark.nodes} nodes"
     say(f"Starting {nodes} of cluster {mark.cluster} ({mark.protocol}), data in {data} ...")
     introduction = asyncio.create_task(_introduce(data, formation, configs, supervisor, advise))

@@ -10,7 +10,8 @@ import click
 
 from quorate.cli.admin import Endpoints, Members, MemberStatus, NoAnswer, NodeStatus
 from quorate.cli.changes import Settling, change_members
-from quorate.cli.cluster_view import CLUSTER_GROUP, ClusterView, view_cluster
+from quorate.cli.cluster_view import CLUSTER_GROUP, ClusterView, admin_of, view_cluster
+from quorate.cli.config_template import NodeSpec, listening_addresses, render_node_config, start_command
 from quorate.cli.endpoints import command_line, endpoint_option, no_node_answers
 from quorate.cli.errors import CommandError, Interrupted
 from quorate.cli.tables import render_table
@@ -408,31 +409,25 @@ def reminder(members: Members) -> str:
 
 
 def how_to_start(node: int, address: Address, members: Members, status: NodeStatus) -> str:
-    """The settings with which a node that was added is started."""
-    known = [m for m in members.members if m.node != node and not m.leaving]
-    listed = "\n".join(f'  {m.node} = "{m.peer}"' for m in known)
-    services = [group.service for group in status.groups if group.group != CLUSTER_GROUP]
-    secret = f"\n  secret = {json.dumps(status.secret)}   # a copy of that file of the others" if status.secret else ""
-    tls = (
-        ""
-        if not status.peers_speak_tls
-        else f"""
-  [tls]
-  cert = "node-{node}.pem"          # from `quorate certs node {node} {address.host}`
-  key = "node-{node}.key"
-  ca = "ca.pem\""""
-    )
+    """Return instructions for starting a new member, with the configuration of the responding node as the template."""
+    template = status.settings
+    if template is None:
+        return (
+            f"Start it with a copy of node {status.node}'s configuration file. Set `node = {node}`, `join = true` and "
+            f'an empty `data` directory, add `{node} = "{address}"` to [members], and adapt [listen] and [tls].'
+        )
+    if not template["services"]:
+        return (
+            f"Start your program with the same `Replicated` arguments as on node {status.node}, including `tls` and "
+            f"`secret`, but with node={node}, join=True, an empty `data` directory, and itself in `members`."
+        )
+    peers = {m.node: parse_address(m.peer) for m in members.members if m.node != node and not m.leaving}
+    admins = [admin for m in members.members if m.node != node and (admin := admin_of(m)) is not None]
+    spec = NodeSpec(status.cluster, node, "DIR", status.protocol, template["services"], {**peers, node: address})
     return f"""\
 Start it with
 
-  cluster = "{status.cluster}"
-  node = {node}
-  data = "DIR"                  # an empty folder
-  protocol = "{status.protocol}"
-  services = {json.dumps(services)}
-  join = true{secret}
-  [members]
-{listed}
-  {node} = "{address}"{tls}
+{render_node_config(spec, template, [*peers.values(), *admins, *listening_addresses(template)])}
 
-in a file, as  quorate node --config FILE"""
+in a file, as  {start_command(spec.services, template)}
+DIR is an empty directory. The other settings are copied from node {status.node}, so copy the files they name too."""

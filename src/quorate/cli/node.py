@@ -32,10 +32,12 @@ A minimal FILE, here for node 0 of three machines:
   [listen]
   zookeeper = "0.0.0.0:2181"
   etcd = "0.0.0.0:2379"
+  admin = "0.0.0.0:4181"
   [tls]
   cert = "node-0.pem"
   key = "node-0.key"
   ca = "ca.pem"
+  client_ca = "ca.pem"
 
 \b
 Examples:
@@ -136,7 +138,7 @@ def watch_supervisor(pipe: int) -> None:
 
 
 def parse_settings(settings: tuple[str, ...]) -> dict[str, SettingValue]:
-    """Of `--set`."""
+    """Split `--set` options into names and text values.  `make_config` converts each to the type of its setting."""
     parsed: dict[str, SettingValue] = {}
     for setting in settings:
         name, equals, value = setting.partition("=")
@@ -144,7 +146,7 @@ def parse_settings(settings: tuple[str, ...]) -> dict[str, SettingValue]:
             raise click.BadParameter(
                 f"{setting!r} must be NAME=VALUE, as in timing.election_timeout_ms=1000", param_hint="--set"
             )
-        parsed[name] = int(value) if value.isascii() and value.isdigit() else value
+        parsed[name] = value
     return parsed
 
 

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING
 import click
 
 from quorate.cli.cluster_view import CLUSTER_GROUP
-from quorate.cli.errors import CommandError, WrongConfiguration
+from quorate.cli.config_template import read_template
+from quorate.cli.errors import CommandError
 from quorate.cli.member import NODE, peer_address
 from quorate.cli.snapshot import as_text, finished, new_node, restored, verified, what_next
 from quorate.cli.tables import render_table
 from quorate.node.addresses import Address
-from quorate.node.config import SERVICE_GROUPS, ConfigError, load_config
+from quorate.node.config import SERVICE_GROUPS, NodeConfig
 from quorate.storage.system import left_to_owner
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ Only where so many voters are lost for good that the rest cannot decide any more
     "file",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="The node's settings: folder, id, address.",
+    help="The node's configuration. It gives the directory, id and address, and the printed one copies the rest.",
 )
 @click.option("--node", "node_id", type=NODE, metavar="ID", help="The node's id.  [default: as in the folder]")
 @click.option(
@@ -70,38 +71,40 @@ def recover(
 
     Writes that only the lost members had are gone, and no former member can ever join again.
     """
+    template = None
     if file is not None:
-        try:
-            config = load_config(file, {"node": node_id} if node_id is not None else {})
-        except ConfigError as error:
-            raise WrongConfiguration(str(error)) from error
-        data, node_id, peer = data or config.data, config.node, peer or config.members[config.node]
+        template = read_template(file, node_id, override_node=True)
+        data, node_id, peer = data or template.data, template.node, peer or template.members[template.node]
     if data is None:
         raise click.UsageError("name the survivor's folder with --data DIR, or its settings with --config FILE")
     if backup is not None:
-        _from_backup(backup, data, node_id, peer, yes)
+        _from_backup(backup, data, node_id, peer, yes, template)
     else:
-        _from_folder(data, node_id, peer, yes)
+        _from_folder(data, node_id, peer, yes, template)
 
 
-def _from_backup(backup: Path, data: Path, node: int | None, peer: Address | None, yes: bool) -> None:
+def _from_backup(
+    backup: Path, data: Path, node: int | None, peer: Address | None, yes: bool, template: NodeConfig | None
+) -> None:
     if node is None or peer is None:
         raise click.UsageError("a backup is nobody's: say who its node is to be with --node ID --peer HOST:PORT")
     info = verified(backup)
     click.echo(f"{as_text(info)}\n\n{consequence('that were made after this backup')}\n")
     if not yes:
         click.confirm(f"Make a new cluster out of {backup}?", abort=True)
-    click.echo(restored(backup, data, node, peer, None))
+    click.echo(restored(backup, data, node, peer, None, template=template))
 
 
-def _from_folder(data: Path, node: int | None, peer: Address | None, yes: bool) -> None:
+def _from_folder(data: Path, node: int | None, peer: Address | None, yes: bool, template: NodeConfig | None) -> None:
     from quorate.node.recovery import examine, finish
     from quorate.node.recovery import recover as recover_folder
 
     folder = data_folder(data)
+    if template is None and folder != data and (data / "node.toml").exists():
+        template = read_template(data / "node.toml", node)  # A node directory of `quorate up`.
     with _disk(folder) as disk:
         if (interrupted := finish(disk)) is not None:
-            click.echo(finished(interrupted, folder))
+            click.echo(finished(interrupted, folder, template))
             return
         found = examine(disk)
         click.echo(describe(found, folder))
@@ -109,9 +112,8 @@ def _from_folder(data: Path, node: int | None, peer: Address | None, yes: bool) 
         if not yes:
             click.confirm(f"Make a new cluster out of {folder}?", abort=True)
         recovery = recover_folder(disk, found, new_node(node, peer), "a new cluster was made by quorate recover")
-    click.echo(
-        f"recovered {folder}; what was there before is in {folder / recovery.kept}\n\n{what_next(recovery, folder)}"
-    )
+    click.echo(f"recovered {folder}; what was there before is in {folder / recovery.kept}\n")
+    click.echo(what_next(recovery, folder, template))
 
 
 def data_folder(folder: Path) -> Path:

@@ -15,13 +15,15 @@ import click
 
 from quorate.cli import etcd_file
 from quorate.cli.admin import Endpoints, NoAnswer, NotAllowed, fetch_backup
+from quorate.cli.config_template import NodeSpec, default_template, read_template, render_node_config, start_command
 from quorate.cli.endpoints import endpoint_option, find_node
 from quorate.cli.errors import CommandError
 from quorate.cli.etcd_file import is_etcd_file, load_etcd_file
 from quorate.cli.member import NODE, peer_address
 from quorate.cli.progress import ProgressLine
 from quorate.cli.tables import render_table, show_bytes
-from quorate.node.addresses import Address
+from quorate.node.addresses import Address, parse_address
+from quorate.node.config import NodeConfig, settings_of
 from quorate.storage.moves import REASON_NAME
 from quorate.storage.system import left_to_owner, sync_folder
 
@@ -225,17 +227,35 @@ Start that, then let it grow: `quorate member add`.
     "--cluster", metavar="NAME", help=f"The new cluster's name.  [default: as in the backup; {OF_ETCD} for one of etcd]"
 )
 @click.option("--skip-hash-check", is_flag=True, help="Take a database of etcd that has no checksum.")
-def restore(file: Path, data: Path, node_id: int, peer: Address, cluster: str | None, skip_hash_check: bool) -> None:
+@click.option(
+    "--config",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="The configuration of a former node. The printed configuration copies its listeners, TLS and other settings.",
+)
+def restore(
+    file: Path, data: Path, node_id: int, peer: Address, cluster: str | None, skip_hash_check: bool, config: Path | None
+) -> None:
     """Make a new cluster of one node out of a backup."""
+    template = None if config is None else read_template(config, node_id)
     if is_etcd_file(file):
         store = load_etcd_file(file, skip_hash_check=skip_hash_check)
-        click.echo(restored(file, data, node_id, peer, cluster or OF_ETCD, store))
+        click.echo(restored(file, data, node_id, peer, cluster or OF_ETCD, store, template=template))
     else:
         verified(file)  # before DIR is made
-        click.echo(restored(file, data, node_id, peer, cluster))
+        click.echo(restored(file, data, node_id, peer, cluster, template=template))
 
 
-def restored(file: Path, data: Path, node: int, peer: Address, cluster: str | None, store: Store | None = None) -> str:
+def restored(
+    file: Path,
+    data: Path,
+    node: int,
+    peer: Address,
+    cluster: str | None,
+    store: Store | None = None,
+    *,
+    template: NodeConfig | None = None,
+) -> str:
     """Restore a backup that was verified, or finish what was interrupted; returns what to do next.
 
     `store` is what another system's file holds.  Raises CommandError.
@@ -248,7 +268,7 @@ def restored(file: Path, data: Path, node: int, peer: Address, cluster: str | No
     try:
         with left_to_owner(data), closing(RealDisk(data)) as disk:
             if (recovery := finish(disk)) is not None:
-                return finished(recovery, data)
+                return finished(recovery, data, template)
             new = new_node(node, peer, cluster)
             if store is None:
                 recovery = asyncio.run(restore_backup(disk, file, new))
@@ -262,7 +282,7 @@ def restored(file: Path, data: Path, node: int, peer: Address, cluster: str | No
         raise CommandError(f"{data}: {error}") from error
     except OSError as error:
         raise CommandError(f"cannot restore to {error.filename or data}: {error.strerror or error}") from error
-    return f"restored {file} to {data}\n\n{what_next(recovery, data)}"
+    return f"restored {file} to {data}\n\n{what_next(recovery, data, template)}"
 
 
 def new_node(node: int | None, peer: Address | None, cluster: str | None = None) -> NewNode:
@@ -271,30 +291,41 @@ def new_node(node: int | None, peer: Address | None, cluster: str | None = None)
     return NewNode(secrets.token_hex(16), secrets.token_hex(16), node, str(peer) if peer else None, cluster)
 
 
-def finished(recovery: Recovery, data: Path) -> str:
+def finished(recovery: Recovery, data: Path, template: NodeConfig | None) -> str:
     """For people, after `recovery.finish`."""
     why = (data / recovery.kept / REASON_NAME).read_text().strip()
     return (
         f"finished what was interrupted in {data} ({why}); what was there before is in {data / recovery.kept}\n\n"
-        f"{what_next(recovery, data)}"
+        f"{what_next(recovery, data, template)}"
     )
 
 
-def what_next(recovery: Recovery, data: Path) -> str:
-    """How to start the node of the new cluster."""
+def what_next(recovery: Recovery, data: Path, template: NodeConfig | None) -> str:
+    """Return instructions for starting the new cluster's node.  `template` is a former node's configuration."""
+    members = {recovery.node: parse_address(recovery.peer)}
+    spec = NodeSpec(
+        recovery.cluster, recovery.node, str(data.absolute()), recovery.protocol, recovery.services, members
+    )
+    settings = default_template(spec) if template is None else settings_of(template)
+    if template is not None:
+        note = f"The other settings are those of node {template.node}: the new node needs the files they name."
+    else:
+        access = (
+            "These settings require client certificates."
+            if "tls" in settings
+            else "WARNING: with these settings, every user of this machine can read and change all data."
+        )
+        note = (
+            f"{access}\nThe data does not record how the old nodes were configured. Copy their [listen], [tls] "
+            "(with client_ca), [admin],\n[audit], secret and limits. The option --config FILE copies them for you."
+        )
     return f"""\
 cluster {recovery.cluster} has a new id, {recovery.cluster_id}, and one member: node {recovery.node}.
-Start it with these settings in a file, as  quorate node --config FILE
-([listen], [tls], [admin] and secret as your nodes had them)
+Start it with these settings in a file, as  {start_command(recovery.services, settings)}
 
-  cluster = "{recovery.cluster}"
-  node = {recovery.node}
-  data = "{data.absolute()}"
-  protocol = "{recovery.protocol}"
-  services = {json.dumps(recovery.services)}
-  join = true                   # if this folder is ever lost, wait to be let in: never form a new, empty cluster
-  [members]
-  {recovery.node} = "{recovery.peer}"
+{render_node_config(spec, settings)}
+
+{note}
 
 Then let the cluster grow again, each further node with an empty folder and join = true:
 

@@ -16,6 +16,7 @@ from quorate.cli.admin import Endpoints, NoAnswer
 from quorate.cli.cluster_view import CLUSTER_GROUP, ClusterView, NodeView, heading_of, view_cluster
 from quorate.cli.endpoints import endpoint_option, no_node_answers
 from quorate.cli.errors import EXIT_FAILURE
+from quorate.cli.exposure import extra_cas, more_open
 from quorate.cli.tables import render_table, show_bytes
 from quorate.holders import RENEWAL_S
 
@@ -44,15 +45,16 @@ Columns:
 def status(endpoints: Endpoints, as_json: bool) -> None:
     """Show nodes, roles, positions and sizes of a running cluster.
 
-    Exit code 0 if every service has a leader that a quorum of the voters follows, no node that answers refuses writes,
-    and all hold the same data; else 1.
+    Exits with 1 if a service has no leader that a quorum follows, or if a node is partitioned from the leader,
+    refuses writes, holds different data, or is more open than its peers. Exits with 0 otherwise, also while a minority
+    of the nodes is stopped.
     """
     try:
         view = asyncio.run(view_cluster(endpoints))
     except NoAnswer as error:
         raise no_node_answers(error) from error
     click.echo(json.dumps(as_data(view), indent=2) if as_json else as_text(view))
-    if not view.is_led() or view.refusals() or view.differences():
+    if not view.is_led() or view.refusals() or view.differences() or view.partitions() or more_open(view.statuses()):
         sys.exit(EXIT_FAILURE)
 
 
@@ -62,6 +64,8 @@ def as_data(view: ClusterView) -> dict[str, object]:
         "quorum": view.is_led(),
         "refusals": view.refusals(),
         "differences": view.differences(),
+        "partitions": view.partitions(),
+        "more_open": more_open(view.statuses()),
         "services": {
             service: {
                 "leader": led.leader,
@@ -144,6 +148,9 @@ def _problems(view: ClusterView) -> Iterator[str]:
         if end_s < time.time() + RENEWAL_S:
             end = datetime.fromtimestamp(end_s, UTC)
             yield f"the certificate of node {status.node} ends on {end:%Y-%m-%d at %H:%M} UTC: give it a new one"
+    yield from more_open(view.statuses())
+    yield from extra_cas(view.statuses())
+    yield from view.partitions()
     yield from view.refusals()
     yield from view.differences()
     yield from view.other_code()

@@ -30,6 +30,16 @@ class Principal:
     holder: Holder | None = None
     """What a certificate of ours says."""
 
+    @property
+    def is_observer(self) -> bool:
+        """Whether the certificate is for monitoring only.  Every frontend must deny such a client access to data."""
+        return self.holder is not None and self.holder.kind == "observer"
+
+
+OBSERVER_DENIED: Final = (
+    "an observer certificate is for monitoring and gives no access to data; use a client certificate "
+    "(`quorate certs client NAME`)"
+)
 
 ANYBODY: Final = Principal("", Proof.NONE)
 

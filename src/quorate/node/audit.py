@@ -87,7 +87,7 @@ class AuditLog:
         )
         self._gather()
 
-    def refuse(self, listener: str, who: Principal, origin: str, call: str, why: str) -> None:
+    def refuse(self, listener: str, who: Principal, origin: str, call: str, why: str, about: object = None) -> None:
         """Somebody was not let in, or not to this."""
         now_s = self._loop.time()
         self._room = min(REFUSED_AT_ONCE, self._room + (now_s - self._room_s) * REFUSED_A_SECOND)
@@ -96,7 +96,7 @@ class AuditLog:
             self._left_out += 1
             return
         self._room -= 1
-        self.note(listener, who, origin, call, None, why)
+        self.note(listener, who, origin, call, about, why)
 
     def turn_away(self, listener: str, address: object, why: str) -> None:
         """Somebody came without a certificate that is accepted."""

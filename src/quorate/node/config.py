@@ -19,13 +19,14 @@ import json
 import re
 import tomllib
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, field, fields
+from contextlib import suppress
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from pathlib import Path
-from types import MappingProxyType
-from typing import Any, TypeAlias, TypeVar
+from types import MappingProxyType, UnionType
+from typing import Any, TypeAlias, TypeVar, get_args, get_origin, get_type_hints
 
 from quorate.logs import LogConfig
-from quorate.node.addresses import WILDCARD_HOSTS, Address, parse_address, why_unreachable
+from quorate.node.addresses import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address, why_unreachable
 from quorate.node.logs import read_log, render_log
 from quorate.node.objects_settings import ObjectsConfig, read_objects, render_objects
 from quorate.node.protection import (
@@ -215,6 +216,8 @@ class NodeConfig:
     objects: ObjectsConfig = field(default_factory=ObjectsConfig)
     name: str = ""
     """What clients of etcd see this node called; empty for `node-N`."""
+    requested_limits: LimitsConfig | None = field(default=None, kw_only=True, compare=False)
+    """The configured limits, if `limits` had to be lowered to fit this machine.  Not a setting."""
 
     def called(self) -> str:
         return self.name or f"node-{self.node}"
@@ -246,6 +249,35 @@ def refuse_exposed(config: NodeConfig, source: str) -> None:
             problems += [f'listen.{name} = "{address}": {problem}'] if problem else []
     if problems:
         raise ConfigError(source, problems)
+
+
+def protections(config: NodeConfig) -> dict[str, list[str]]:
+    """Return what restricts access to each listener, so that `quorate status` can compare the nodes.
+
+    The values are "loopback" (only this machine can connect), "tls" (plaintext is refused), and the credentials that
+    are required: "certificate", "secret", "token", or for the admin listener "login" (a certificate or a token).
+    """
+    found = {}
+    for name, address in {"peer": config.listen.peer, "admin": config.listen.admin, **config.clients()}.items():
+        if address == NO_ADDRESS:
+            continue
+        tls = config.tls_at(name)
+        needs_tls = tls is not None and name not in config.insecure
+        applies = {"loopback": is_loopback(address.host), "tls": needs_tls}
+        if name == "admin":
+            applies["login"] = config.admin.has_tokens or (tls is not None and tls.ca is not None)
+        elif name == "peer":
+            applies |= {"certificate": needs_tls, "secret": config.secret is not None}
+        else:
+            applies["certificate"] = needs_tls and tls is not None and tls.client_ca is not None
+            applies["token"] = name == "objects" and config.objects.tokens is not None
+        found[name] = [protection for protection, is_set in applies.items() if is_set]
+    return found
+
+
+def settings_of(config: NodeConfig) -> dict[str, Any]:
+    """Return the configuration in the shape of the parsed TOML file, with absolute paths."""
+    return tomllib.loads(render_config(replace(config, limits=config.requested_limits or config.limits)))
 
 
 def load_config(path: Path, overrides: Mapping[str, SettingValue] | None = None) -> NodeConfig:
@@ -282,12 +314,33 @@ def make_config(
         for section in sections:
             target = target.setdefault(section, {}) if isinstance(target, dict) else None
         if isinstance(target, dict):
-            target[name] = value
+            target[name] = _parse_override(dotted, value) if isinstance(value, str) else value
     reader = _Reader(tree, folder or Path())
     config = reader.config()
     if config is None or reader.problems:
         raise ConfigError(source, reader.problems)
     return config
+
+
+def _parse_override(dotted: str, text: str) -> object:
+    """Convert command-line text to the declared type of a setting.
+
+    Text that does not convert is returned unchanged, so that the reader reports it with the allowed values.
+    """
+    declared: Any = NodeConfig
+    for name in dotted.split("."):
+        declared = get_type_hints(declared).get(name) if is_dataclass(declared) else None
+    types = get_args(declared) if isinstance(declared, UnionType) else (declared,)
+    if text in ("true", "false") and (bool in types or dotted == "insecure"):
+        return text == "true"
+    if int in types and re.fullmatch(r"-?[0-9]{1,30}(_[0-9]{3}){0,9}", text):
+        return int(text)
+    if get_origin(declared) is tuple:
+        if not text.startswith("["):
+            return text.split(",") if text else []
+        with suppress(tomllib.TOMLDecodeError):
+            return tomllib.loads(f"value = {text}")["value"]
+    return text
 
 
 def _copied(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -506,7 +559,7 @@ class _Reader(SettingsReader):
 
     def _services(self) -> tuple[str, ...] | None:
         value = self.tree.get("services", [*DEFAULT_SERVICES])
-        if isinstance(value, str):  # from the command line
+        if isinstance(value, str):
             value = value.split(",")
         try:
             return parse_services(value)

@@ -39,7 +39,8 @@ def fit_connections(config: NodeConfig) -> NodeConfig:
         fitting,
         doors * wanted + reserved,
     )
-    return dataclasses.replace(config, limits=dataclasses.replace(config.limits, max_connections=fitting))
+    limits = dataclasses.replace(config.limits, max_connections=fitting)
+    return dataclasses.replace(config, limits=limits, requested_limits=config.limits)
 
 
 def connections_within(limit: int, reserved: int = RESERVED) -> int:

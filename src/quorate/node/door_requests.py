@@ -39,6 +39,9 @@ class DoorRequests:
     def permits(self, who: Principal) -> bool:
         return self._gate.permits(who, self._service)
 
+    def operator_by_token(self, token: str) -> Principal | None:
+        return self._gate.operator_by_token(token)
+
     def members(self) -> Sequence[Member]:
         return [
             Member(

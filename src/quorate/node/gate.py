@@ -122,13 +122,19 @@ class Gate:
         return RIGHTS[holder.kind] if holder is not None and holder.cluster == self._cluster else Right.NONE
 
     def permits(self, who: Principal, service: str) -> bool:
-        """Whether a service's client may do what operators do, as far as the node can tell.
+        """Return whether a connection to a client port has an operator's rights.
 
-        Where clients show no certificates, the service's own users and passwords have to do.  Where another authority
-        signs clients' certificates, it could call anybody an operator.
+        A client port never grants more than the admin listener does.  A certificate counts only if the same CA signs
+        for both listeners, because a separate client CA could issue operator certificates at will.
         """
         signer = self._client_signers.get(service)
-        return signer is None or self._is_open or (signer == self._signer and self._right_of(who) is Right.CHANGE)
+        return self._is_open or (signer is not None and signer == self._signer and self._right_of(who) is Right.CHANGE)
+
+    def operator_by_token(self, token: str) -> Principal | None:
+        """Return the operator who owns a token, or None if it is not in `admin.operators`."""
+        tokens = self._tokens.get("operator")
+        name = None if tokens is None else tokens.holder_of(token)
+        return None if name is None else Principal(name, Proof.TOKEN)
 
     def refusal(self, request: Request) -> Answer | None:
         """Why a change is not taken from where this request comes, whoever sends it."""

@@ -11,7 +11,7 @@ import logging
 import time
 from collections.abc import Coroutine, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from quorate import __version__
@@ -36,7 +36,7 @@ from quorate.net.transfer import TransferReceiver
 from quorate.net.turns import Turns
 from quorate.node.addresses import NO_ADDRESS, Address
 from quorate.node.admin import AdminListener, AdminPages, Kept, observing_pages
-from quorate.node.config import NodeConfig
+from quorate.node.config import NodeConfig, protections, settings_of
 from quorate.node.console import Console
 from quorate.node.data_folder import OpenFolder, give_up, open_folder
 from quorate.node.door_requests import DoorRequests
@@ -621,6 +621,11 @@ class Node:
             "cpu_s": time.process_time() if self._environment.process_id else 0.0,
         }
 
+    @cached_property
+    def _configuration(self) -> dict[str, Any]:
+        """The part of the status that describes the configuration.  It holds paths of secrets, never secrets."""
+        return {"settings": settings_of(self.config), "protections": protections(self.config)}
+
     def status(self) -> dict[str, Any]:
         """All that this node knows of itself, for people and programs (docs/operations.md)."""
         config = self.config
@@ -640,9 +645,9 @@ class Node:
             "members": self._roster.describe_members(self.neighbours.alive()),
             "groups": groups,
             **self._driver.describe(),
-            "secret": None if config.secret is None else str(config.secret),
+            **self._configuration,
+            "trusted_cas": {listener: files.trusted_cas for listener, files in self._guards.tls.items()},
             "certificates_end": {listener: files.end_s for listener, files in self._guards.tls.items()},
-            "peers_speak_tls": config.tls_at("peer") is not None,
             "loop_longest_stop_ms": round(self._watch.loop.longest_stop_ms, 3),
             "endpoints": {
                 "peer": str(config.listen.peer),

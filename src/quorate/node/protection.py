@@ -51,10 +51,14 @@ class AdminConfig:
     hosts: tuple[str, ...] = ()
     """Further names under which people reach the listener."""
 
+    @property
+    def has_tokens(self) -> bool:
+        return self.operators is not None or self.observers is not None
+
 
 @dataclass(frozen=True, slots=True)
 class AuditConfig:
-    """The audit log.  Refused requests and changes of the members are always in it."""
+    """The audit log.  Refused requests and administrative requests are always in it."""
 
     file: Path | None = None
     """None: `audit.log` beside the node's data."""
@@ -91,8 +95,8 @@ def _one_tls(reader: SettingsReader, settings: Mapping[str, Any], section: str) 
 def read_insecure(reader: SettingsReader) -> tuple[str, ...]:
     """The listeners that may be reached in the clear from other machines."""
     value = reader.tree.get("insecure", False)
-    if isinstance(value, str):  # from the command line
-        value = {"true": True, "false": False}.get(value, value.split(","))
+    if isinstance(value, str):
+        value = value.split(",")
     if isinstance(value, bool):
         return LISTENERS if value else ()
     if not isinstance(value, list) or any(name not in LISTENERS for name in value):
@@ -141,7 +145,7 @@ def exposure(listener: str, tls: TlsConfig | None, admin: AdminConfig) -> str | 
             f"other machines can connect, and what is said there is in the clear. Set {needs} (`quorate certs` "
             f'makes the files), or insecure = ["{listener}"] if you trust every machine that can connect'
         )
-    if listener == "admin" and tls.ca is None and admin == AdminConfig():
+    if listener == "admin" and tls.ca is None and not admin.has_tokens:
         return (
             "whoever connects could change the cluster. Set tls.ca, which signs operators' certificates, or "
             'admin.operators, a file of tokens; or insecure = ["admin"]'

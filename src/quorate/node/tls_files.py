@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import hashlib
 import logging
 import ssl
 from collections.abc import Callable
@@ -94,6 +95,8 @@ class TlsFiles:
         self.end_s = _end_of(tls.cert)
         """When the certificate ends, in Unix time."""
         self.credentials = Credentials(context, takes_clear=takes_clear, trusts=trusts)
+        self.trusted_cas = _fingerprints(context)
+        """SHA-256 fingerprints of the CAs whose certificates the listener accepts."""
 
     @property
     def _authority(self) -> Path | None:
@@ -112,6 +115,7 @@ class TlsFiles:
             _log.error("the new certificates of listen.%s are not used: %s", self.listener, error)
             return
         self.dialling = dialling
+        self.trusted_cas = _fingerprints(context)
         self.credentials.change(context, trusts)
         _log.info("listen.%s uses the certificates of its files as they are now", self.listener)
 
@@ -157,6 +161,10 @@ class TlsFiles:
             return context, _trust_in(authority), dialling
         except ValueError as error:  # OpenSSL takes more for a certificate
             raise OSError(f"tls.{ca}: {authority} holds no certificate that can be read: {error}") from error
+
+
+def _fingerprints(context: ssl.SSLContext) -> list[str]:
+    return sorted(hashlib.sha256(der).hexdigest() for der in context.get_ca_certs(binary_form=True))
 
 
 def _check_holder(path: Path, holder: Holder) -> None:

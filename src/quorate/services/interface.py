@@ -321,7 +321,7 @@ class Audit(Protocol):
         """`about`: keys or paths as JSON, never values; `outcome`: "ok", or why not."""
         ...
 
-    def refuse(self, listener: str, who: Principal, origin: str, call: str, why: str) -> None:
+    def refuse(self, listener: str, who: Principal, origin: str, call: str, why: str, about: object = None) -> None:
         """Somebody was not let in.  Always noted, a thousand times at once and then once a second."""
         ...
 
@@ -364,6 +364,10 @@ class Cluster(Protocol):
 
     def permits(self, who: Principal) -> bool:
         """Whether a client of this principal may change the members and leaders."""
+        ...
+
+    def operator_by_token(self, token: str) -> Principal | None:
+        """Return the operator who owns a token of the admin listener, or None if no operator does."""
         ...
 
     def members(self) -> Sequence[Member]: ...

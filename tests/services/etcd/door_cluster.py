@@ -103,6 +103,9 @@ class FakeCluster:
     def permits(self, who: Principal) -> bool:
         return not self._cluster.only_operators
 
+    def operator_by_token(self, token: str) -> Principal | None:
+        return None
+
     def members(self) -> list[Member]:
         return [*self._cluster.members.values()]
 

@@ -1,7 +1,7 @@
 """What clients of etcd ask, for the audit log: keys and leases, never values.
 
-Changes of members and leaders are always noted, and so is whoever comes with a wrong password.  Reads and writes are
-noted where somebody wants to know: else a request costs nothing more.
+Administrative requests (members, leadership, snapshots, alarms, users and roles) and failed logins are always logged.
+Reads and writes are logged only if `audit.requests` asks for them; otherwise they have no overhead.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 from quorate.net.grpc.calls import Call, Method, StreamHandler, Streaming, Unary
 from quorate.net.grpc.status import Code
 from quorate.net.principal import Principal, Proof
+from quorate.services.etcd import etcd_pb2 as pb
 from quorate.services.etcd.etcd_pb2 import (
     AuthenticateRequest,
     CompactionRequest,
@@ -25,10 +26,6 @@ from quorate.services.etcd.etcd_pb2 import (
     LeaseGrantRequest,
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
-    MemberAddRequest,
-    MemberPromoteRequest,
-    MemberRemoveRequest,
-    MoveLeaderRequest,
     PutRequest,
     RangeRequest,
     TxnRequest,
@@ -43,20 +40,33 @@ LISTED_MOST: Final = 20
 KEY_BYTES_MOST: Final = 500
 _WATCH: Final = "/etcdserverpb.Watch/Watch"
 _LOG_IN: Final = "/etcdserverpb.Auth/Authenticate"
+_ALARM: Final = "/etcdserverpb.Maintenance/Alarm"
+_REJECTIONS: Final = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT, Code.UNKNOWN})
+"""Status codes with which etcd rejects a caller that lacks credentials or rights."""
 
 Who: TypeAlias = Callable[[Call], Principal]
 """Whom to name for a call."""
 
 
-def audited(methods: Mapping[str, Method], audit: Audit | None, who: Who) -> Mapping[str, Method]:
-    """The same, with a note of each call that is wanted."""
+def audited(methods: Mapping[str, Method], audit: Audit | None, who: Who, administrator: Who) -> Mapping[str, Method]:
+    """Wrap the methods that are audited.
+
+    Args:
+        methods: The handlers by gRPC path.
+        audit: The audit log, or None to return `methods` unchanged.
+        who: Returns the principal of a read or write.
+        administrator: Returns the principal of an administrative request, which may carry an operator's token.
+    """
     if audit is None:
         return methods
     wrapped = dict(methods)
-    for path, tell_change in _CHANGES.items():
+    for path in _ADMINISTRATIVE:
         method = methods[path]
-        assert isinstance(method, Streaming)
-        wrapped[path] = Streaming(partial(_Change, method, audit, path, tell_change, who))
+        wrapped[path] = (
+            Streaming(partial(_AdministrativeStream, method, audit, path, administrator))
+            if isinstance(method, Streaming)
+            else Unary(partial(_handle_administrative, method, audit, path, administrator))
+        )
     log_in = methods[_LOG_IN]
     assert isinstance(log_in, Unary)
     wrapped[_LOG_IN] = Unary(lambda call, message: log_in.handle(_LogIn(call, audit, message), message))
@@ -154,19 +164,63 @@ class _LogIn(_Noted):
             self._audit.refuse("etcd", self._who, self.peer, self._name, outcome)
 
 
-class _Change:
-    """Of the members or the leader (`StreamHandler`)."""
+class _AdministrativeCall(_Noted):
+    """An administrative request, logged once with its outcome."""
 
-    def __init__(
-        self, method: Streaming, audit: Audit, path: str, tell: Callable[[bytes], object], who: Who, call: Call
-    ) -> None:
-        self._tell = tell
-        self._call = _Noted(call, audit, _name(path), None, who(call))
+    __slots__ = ("_path",)
+
+    def __init__(self, call: Call, audit: Audit, path: str, who: Principal) -> None:
+        super().__init__(call, audit, _name(path), None, who)
+        self._path = path
+
+    def describe(self, message: bytes) -> None:
+        """Record the subject of the request."""
+        kind, describe = _ADMINISTRATIVE[self._path]
+        with suppress(DecodeError):  # The handler reports it to the client.
+            self.about = describe(kind.FromString(message))
+
+    def note(self, outcome: str) -> None:
+        if not self.is_noted:
+            super().note(outcome)
+
+    def finish(self) -> None:
+        self.note("ok")
+        super().finish()
+
+    def fail(self, code: Code, message: str) -> None:
+        if code in _REJECTIONS and not self.is_noted:
+            # Rate-limited, so that a client without rights cannot flood the log until older entries are rotated out.
+            self.is_noted = True
+            self._audit.refuse("etcd", self._who, self.peer, self._name, message, self.about)
+        super().fail(code, message)
+
+
+def _handle_administrative(method: Unary, audit: Audit, path: str, who: Who, call: Call, message: bytes) -> None:
+    if path == _ALARM and _lists_alarms(message):
+        method.handle(call, message)
+        return
+    audited_call = _AdministrativeCall(call, audit, path, who(call))
+    audited_call.describe(message)
+    method.handle(audited_call, message)
+
+
+def _lists_alarms(message: bytes) -> bool:
+    """Return whether an Alarm request only reads.  Health checks send these all the time."""
+    try:
+        return pb.AlarmRequest.FromString(message).action == pb.AlarmRequest.GET
+    except DecodeError:
+        return False
+
+
+class _AdministrativeStream:
+    """The `StreamHandler` of an administrative request that is served as a stream."""
+
+    def __init__(self, method: Streaming, audit: Audit, path: str, who: Who, call: Call) -> None:
+        self._call = _AdministrativeCall(call, audit, path, who(call))
         self._handler = method.open(self._call)
 
     def message(self, message: bytes) -> None:
-        with suppress(DecodeError):  # the client hears of it
-            self._call.about = self._tell(message)
+        self._call.describe(message)
         self._handler.message(message)
 
     def half_closed(self) -> None:
@@ -176,8 +230,7 @@ class _Change:
         self._handler.writable()
 
     def closed(self) -> None:
-        if not self._call.is_noted:
-            self._call.note("unknown: whoever asked did not wait for it")
+        self._call.note("unknown: whoever asked did not wait for it")
         self._handler.closed()
 
 
@@ -262,16 +315,71 @@ _UNARY: Final[Mapping[str, tuple[Any, Callable[[Any], Told]]]] = MappingProxyTyp
     }
 )
 
-_CHANGES: Final[Mapping[str, Callable[[bytes], object]]] = MappingProxyType(
+
+def _member(request: Any) -> dict[str, object]:
+    """Return the member id in hexadecimal, as etcdctl shows it."""
+    return {"id": f"{request.ID:x}"}
+
+
+def _names(**fields: str) -> Callable[[Any], object]:
+    """Return a function that copies the named text fields of a request: log key -> field name."""
+    return lambda request: {key: _text(getattr(request, field).encode()) for key, field in fields.items()} or None
+
+
+def _enum_name(kind: Any, number: int) -> str:
+    """Return the name of a protobuf enum value.  A client may send any number."""
+    return str(kind.Name(number) if number in kind.values() else number)
+
+
+def _alarm(request: pb.AlarmRequest) -> object:
+    return {
+        "action": _enum_name(pb.AlarmRequest.AlarmAction, request.action),
+        "alarm": _enum_name(pb.AlarmType, request.alarm),
+        "id": f"{request.memberID:x}",
+    }
+
+
+def _granted_permission(request: pb.AuthRoleGrantPermissionRequest) -> object:
+    permission = request.perm
+    return {
+        "role": _text(request.name.encode()),
+        "permission": _enum_name(type(permission).Type, permission.permType),
+        **_span(permission),
+    }
+
+
+def _urls(request: Any) -> dict[str, object]:
+    return {"urls": [_text(url.encode()) for url in request.peerURLs[:LISTED_MOST]]}
+
+
+_ADMINISTRATIVE: Final[Mapping[str, tuple[Any, Callable[[Any], object]]]] = MappingProxyType(
     {
-        "/etcdserverpb.Cluster/MemberAdd": lambda message: {"urls": [*MemberAddRequest.FromString(message).peerURLs]},
-        "/etcdserverpb.Cluster/MemberRemove": lambda message: {"id": f"{MemberRemoveRequest.FromString(message).ID:x}"},
-        "/etcdserverpb.Cluster/MemberPromote": lambda message: {
-            "id": f"{MemberPromoteRequest.FromString(message).ID:x}"
-        },
-        "/etcdserverpb.Maintenance/MoveLeader": lambda message: {
-            "id": f"{MoveLeaderRequest.FromString(message).targetID:x}"
-        },
+        "/etcdserverpb.Cluster/MemberAdd": (pb.MemberAddRequest, _urls),
+        "/etcdserverpb.Cluster/MemberRemove": (pb.MemberRemoveRequest, _member),
+        "/etcdserverpb.Cluster/MemberPromote": (pb.MemberPromoteRequest, _member),
+        "/etcdserverpb.Cluster/MemberUpdate": (
+            pb.MemberUpdateRequest,
+            lambda request: _member(request) | _urls(request),
+        ),
+        "/etcdserverpb.Maintenance/MoveLeader": (pb.MoveLeaderRequest, lambda request: {"id": f"{request.targetID:x}"}),
+        "/etcdserverpb.Maintenance/Snapshot": (pb.SnapshotRequest, _names()),
+        "/etcdserverpb.Maintenance/Defragment": (pb.DefragmentRequest, _names()),
+        "/etcdserverpb.Maintenance/Downgrade": (pb.DowngradeRequest, _names(version="version")),
+        _ALARM: (pb.AlarmRequest, _alarm),
+        "/etcdserverpb.Auth/AuthEnable": (pb.AuthEnableRequest, _names()),
+        "/etcdserverpb.Auth/AuthDisable": (pb.AuthDisableRequest, _names()),
+        "/etcdserverpb.Auth/UserAdd": (pb.AuthUserAddRequest, _names(user="name")),
+        "/etcdserverpb.Auth/UserDelete": (pb.AuthUserDeleteRequest, _names(user="name")),
+        "/etcdserverpb.Auth/UserChangePassword": (pb.AuthUserChangePasswordRequest, _names(user="name")),
+        "/etcdserverpb.Auth/UserGrantRole": (pb.AuthUserGrantRoleRequest, _names(user="user", role="role")),
+        "/etcdserverpb.Auth/UserRevokeRole": (pb.AuthUserRevokeRoleRequest, _names(user="name", role="role")),
+        "/etcdserverpb.Auth/RoleAdd": (pb.AuthRoleAddRequest, _names(role="name")),
+        "/etcdserverpb.Auth/RoleDelete": (pb.AuthRoleDeleteRequest, _names(role="role")),
+        "/etcdserverpb.Auth/RoleGrantPermission": (pb.AuthRoleGrantPermissionRequest, _granted_permission),
+        "/etcdserverpb.Auth/RoleRevokePermission": (
+            pb.AuthRoleRevokePermissionRequest,
+            lambda request: {"role": _text(request.role.encode()), **_span(request)},
+        ),
     }
 )
-"""What each is about.  Ids as etcdctl shows them."""
+"""gRPC path -> (request type, function that returns the subject of a request).  Passwords are never included."""

@@ -24,6 +24,7 @@ from quorate.services.etcd.auditing import audited
 from quorate.services.etcd.auth.callers import Callers
 from quorate.services.etcd.auth.calls import AuthCalls
 from quorate.services.etcd.auth.gate import Gate
+from quorate.services.etcd.auth.observers import restrict_observers
 from quorate.services.etcd.auth.passwords import Passwords
 from quorate.services.etcd.auth.tokens import Tokens
 from quorate.services.etcd.cluster_calls import ClusterCalls
@@ -172,9 +173,11 @@ class EtcdDoor:
             **{path: Unary(leaders.unary(gate.unary(path, handle))) for path, handle in unary.items()},
             **{path: Streaming(leaders.streaming(gate.streaming(path, open_))) for path, open_ in streaming.items()},
         }
-        methods = audited(methods, self._config.audit, self._callers.principal)
+        methods = audited(methods, self._config.audit, self._callers.principal, gate.principal)
         elections = Elections(methods).methods()
-        return {**methods, **{path: Streaming(leaders.streaming(open_)) for path, open_ in elections.items()}}
+        methods = {**methods, **{path: Streaming(leaders.streaming(open_)) for path, open_ in elections.items()}}
+        # Without TLS no client has a certificate, so requests skip the check.
+        return methods if self._config.credentials is None else restrict_observers(methods, self._config.audit)
 
     # --- the node's side -----------------------------------------------------------------------
 

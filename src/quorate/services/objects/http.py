@@ -36,7 +36,7 @@ import msgspec
 
 from quorate.net.http1.messages import Answer, Answering, Coming, Request, json_answer
 from quorate.net.http1.server import HttpOptions, HttpServer
-from quorate.net.principal import Principal, Proof
+from quorate.net.principal import OBSERVER_DENIED, Principal, Proof
 from quorate.objects.asking import MAX_KEY_BYTES
 from quorate.objects.messages import Call, Catalogue, ObjectName, Problem
 from quorate.objects.requests import MAX_TIMEOUT_S
@@ -187,6 +187,8 @@ class HttpFront:
 
     def _answer(self, request: Request) -> Answering:
         try:
+            if request.principal.is_observer:
+                raise _Refused("unauthorized", OBSERVER_DENIED)
             if request.method == "POST":
                 manner = self._manner
                 if manner is None or request.headers is not manner.headers or self._holder_of is not None:

@@ -25,7 +25,7 @@ from functools import partial
 from struct import Struct
 from typing import TYPE_CHECKING, Final, cast
 
-from quorate.net.principal import ANYBODY, principal_of
+from quorate.net.principal import ANYBODY, OBSERVER_DENIED, principal_of
 from quorate.services.interface import LARGE_COMMAND_BYTES
 from quorate.services.steps import Steps
 from quorate.services.zookeeper import four_letter
@@ -256,6 +256,11 @@ class Connection(asyncio.Protocol):
         if word in four_letter.WORDS:
             self.door.answer_word(self, word)
             return 4
+        if self.principal.is_observer:
+            if (audit := self.door.config.audit) is not None:
+                audit.refuse("zookeeper", self.principal, self.peer, "connect", OBSERVER_DENIED)
+            self.fail("observer", f"may not open a session: {OBSERVER_DENIED}")
+            return 0
         length = int.from_bytes(word, "big", signed=True)
         if not SMALLEST_CONNECT_BYTES <= length <= LARGEST_CONNECT_BYTES:
             if all(32 <= byte < 127 or byte in b"\r\n\t" for byte in word):

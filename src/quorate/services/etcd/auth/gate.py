@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError
 
 from quorate.net.grpc.calls import Call, StreamHandler
 from quorate.net.grpc.status import Code
+from quorate.net.principal import Principal
 from quorate.services.etcd.auth.callers import Callers
 from quorate.services.etcd.auth.rights import Rights
 from quorate.services.etcd.errors import EtcdError, Refusal
@@ -61,8 +62,8 @@ _OF_OPERATORS: Final = frozenset(
     }
 )
 ONLY_OPERATORS: Final = (
-    "quorate: members and leaders are for operators: use `quorate member` and `quorate leader`, or an operator's "
-    "certificate (docs/security.md)"
+    "quorate: only operators may change members and leaders: use `quorate member` and `quorate leader`, an operator's "
+    "certificate, or the header `Authorization: Bearer OPERATOR_TOKEN` (docs/security.md)"
 )
 _INNER_WORDS: Final[Mapping[EtcdError, str]] = MappingProxyType(
     {
@@ -112,9 +113,18 @@ class Gate:
 
         return guarded
 
+    def principal(self, call: Call) -> Principal:
+        """Return the principal under which an administrative request is audited."""
+        return self._operator(call) or self._callers.principal(call)
+
+    def _operator(self, call: Call) -> Principal | None:
+        """Return the operator whose admin token the request carries, if any."""
+        scheme, _, token = call.metadata.get("authorization", "").partition(" ")
+        return self._cluster.operator_by_token(token.strip()) if scheme.lower() == "bearer" else None
+
     def _admits(self, path: str, need: Need, call: Call, message: bytes) -> bool:
         """If not, the call has failed."""
-        if path in _OF_OPERATORS and not self._cluster.permits(call.principal):
+        if path in _OF_OPERATORS and not (self._cluster.permits(call.principal) or self._operator(call)):
             # Root would not do: where users are switched off, whoever can connect can switch them on, and be root.
             call.fail(Code.PERMISSION_DENIED, ONLY_OPERATORS)
             return False
