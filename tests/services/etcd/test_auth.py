@@ -253,9 +253,10 @@ class Notes:
         self.who: list[Principal] = []
 
     def note(self, listener: str, who: Principal, origin: str, call: str, about: object, outcome: str) -> None:
-        self.who.append(who)
+        if call == "KV/Put":
+            self.who.append(who)
 
-    def refuse(self, listener: str, who: Principal, origin: str, call: str, why: str) -> None:
+    def refuse(self, listener: str, who: Principal, origin: str, call: str, why: str, about: object = None) -> None:
         raise AssertionError("everybody has the right password")
 
 
