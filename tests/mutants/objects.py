@@ -8,6 +8,7 @@ from tests.mutants.mutant import Change, Mutant
 
 _LINES: Final = "quorate.services.objects.lines"
 _READS: Final = "quorate.node.fresh_reads"
+_RUNNER: Final = "quorate.objects.runner"
 _RUNS: Final = "quorate.services.objects.runs"
 _STORE: Final = "quorate.services.objects.store"
 _TABLE: Final = "quorate.services.objects.table"
@@ -121,6 +122,31 @@ MUTANTS: Final = (
             "cached is not None and cached[0] == row[0]:",
             "cached is not None:",
         ),
+    ),
+    _mutant(
+        "second_execution_stays_cached",
+        "work queued behind a slow method runs twice; the first result is committed, and the next call sees the second",
+        Change(_RUNNER, "self._last_cache_tag = self._last_cache_tag + 1", "self._last_cache_tag + calls.work"),
+        Change(
+            "quorate.services.objects.worker_pair",
+            "(isinstance(work, Send) or self._is_slow(work))",
+            "isinstance(work, Send)",
+        ),
+    ),
+    _mutant(
+        "cancelled_task_runs_in_batch",
+        "a task runs although an earlier call of the same batch cancelled or rescheduled it",
+        Change(_RUNNER, "call.task_name in replaced_tasks:", "call.task_name in ():"),
+    ),
+    _mutant(
+        "same_revision_for_whole_batch",
+        "a call sees the revision from before its batch, although an earlier call of the batch changed the object",
+        Change(_RUNNER, "                revision = PendingRevision()\n", "                pass\n"),
+    ),
+    _mutant(
+        "wrong_revision_in_pipelined_transaction",
+        "a transaction sees a made-up revision for a state whose commit is still in flight",
+        Change(_RUNS, "seen if isinstance(seen, int) else None", "seen if isinstance(seen, int) else 1"),
     ),
     _mutant(
         "token_ignored",

@@ -1,4 +1,4 @@
-"""What a node's door expects of the worker beside it: in production a process, in simulation code in the loop."""
+"""What a node's door expects of the worker beside it: a pair of processes, or `InlineWorker` in tests."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ import sys
 import threading
 import traceback
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final, NoReturn, Protocol
 
 from quorate.logs import LogConfig, set_up_logging
 from quorate.objects.code import CannotLoad, Code, load
@@ -28,7 +28,7 @@ from quorate.objects.messages import FromWorker, ToWorker
 from quorate.objects.offer import offer_of
 from quorate.objects.outside import real_world
 from quorate.objects.pipe import Pipe
-from quorate.objects.runner import Runner
+from quorate.objects.runner import Runner, World
 
 _log = logging.getLogger(__name__)
 
@@ -64,7 +64,8 @@ def main() -> None:
         _end(0)
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
         try:
-            runner.run(_serve(code, socket.socket(fileno=descriptor), Mark(mark), limit_s))
+            shared = Mark(mark)
+            runner.run(serve(code, real_world(shared.at_work), shared, limit_s, _RealSystem(descriptor)))
         finally:
             # A task of the user's has ended the loop.  The runner would cancel all transactions, as if they had failed.
             _fail()
@@ -93,27 +94,77 @@ def _loop_factory() -> type[asyncio.AbstractEventLoop] | None:
     return loop_type
 
 
-async def _serve(code: Code, connection: socket.socket, mark: Mark, limit_s: float) -> None:
+class System(Protocol):
+    """The operating system services that `serve` uses.  The simulator has its own implementation."""
+
+    async def connect(self, pipe: Pipe) -> None:
+        """Connect the pipe to the node."""
+        ...
+
+    def exit(self, code: int) -> None:
+        """End the process immediately."""
+        ...
+
+    def fail(self, error: BaseException) -> None:
+        """Report an exception that escaped from the runner, and end the process."""
+        ...
+
+    def exit_if_forked(self) -> None:
+        """End the process if it is a child that user code created with `os.fork()`."""
+        ...
+
+    def has_memory(self) -> bool:
+        """Return whether enough memory is left for other calls.  User code can keep memory, in a global for example."""
+        ...
+
+
+class _RealSystem:
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._process_id = os.getpid()
+
+    async def connect(self, pipe: Pipe) -> None:
+        await asyncio.get_running_loop().create_connection(lambda: pipe, sock=socket.socket(fileno=self._descriptor))
+
+    def exit(self, code: int) -> None:
+        os._exit(code)
+
+    def fail(self, error: BaseException) -> None:
+        _fail()
+
+    def exit_if_forked(self) -> None:
+        if os.getpid() != self._process_id:
+            os._exit(0)
+
+    def has_memory(self) -> bool:
+        try:
+            bytes(resource.getrlimit(resource.RLIMIT_DATA)[0] // 4)  # none of its pages is touched
+        except MemoryError:
+            return False
+        return True
+
+
+async def serve(code: Code, world: World, mark: Mark, limit_s: float, system: System) -> None:
+    """Run the main loop of a worker process: execute the node's requests, and write heartbeats to the mark."""
+
     def take(message: ToWorker) -> None:
         try:
             runner.take(message)
-        except BaseException:
-            _fail()  # rather than leave the node without an answer
+        except BaseException as error:
+            system.fail(error)  # rather than leave the node without an answer
 
-    pipe = Pipe(ToWorker, take, lambda: os._exit(EXIT_ANEW))
-    own = os.getpid()
+    pipe = Pipe(ToWorker, take, lambda: system.exit(EXIT_ANEW))
 
     def tell(message: FromWorker) -> None:
-        if os.getpid() != own:
-            os._exit(0)  # user code said os.fork(), and its child came back here
+        system.exit_if_forked()
         pipe.send(message)
 
-    runner = Runner(code, real_world(mark.at_work), tell)
-    await asyncio.get_running_loop().create_connection(lambda: pipe, sock=connection)
+    runner = Runner(code, world, tell)
+    await system.connect(pipe)
     tell(code.catalogue)
     while True:
         mark.beat()
-        if runner.was_short_of_memory and not _has_memory():
+        if runner.was_short_of_memory and not system.has_memory():
             pipe.close()  # once all answers are told, this process ends
         runner.was_short_of_memory = False
         await asyncio.sleep(limit_s / BEATS_IN_LIMIT)
@@ -125,15 +176,6 @@ def _fail() -> NoReturn:
         traceback.print_exc()
     finally:
         os._exit(1)
-
-
-def _has_memory() -> bool:
-    """Enough for others.  Code may keep what it got, in a global list say."""
-    try:
-        bytes(resource.getrlimit(resource.RLIMIT_DATA)[0] // 4)  # none of its pages is touched
-    except MemoryError:
-        return False
-    return True
 
 
 if __name__ == "__main__":

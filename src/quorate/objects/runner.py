@@ -266,6 +266,8 @@ class Runner:
         try:
             answer = function.answer(await function.run(transaction, *args, **kwargs))
             done = RunDone(run.work, answer, None, transaction.writes(), self._dated(transaction.asked()))
+        except GeneratorExit:
+            raise  # the coroutine is being garbage collected, so there is no event loop to respond on
         except BaseException as error:  # as above
             if isinstance(error, asyncio.CancelledError) and self._running.get(run.work) is not asyncio.current_task():
                 raise  # nobody waits for it

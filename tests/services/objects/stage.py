@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
-from collections.abc import Coroutine
-from dataclasses import replace
-from itertools import count
-from random import Random
+from collections.abc import Coroutine, Iterable
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-from quorate.objects.messages import Later, ObjectName, Send
+import quorate
+from quorate.objects.code import Code
+from quorate.objects.messages import ObjectName, Send
 from quorate.services.interface import DoorConfig
 from quorate.services.objects.door import ObjectsDoor
 from quorate.services.objects.outcome import Outcome
@@ -17,42 +18,64 @@ from quorate.services.objects.quota import OpaqueKeyLimits
 from quorate.services.objects.service import make_service
 from quorate.simulation.cluster import ClusterSettings, SimulatedCluster
 from quorate.simulation.scheduler import Simulation
-from quorate.simulation.workload_objects.worker import Code, Ended, InlineWorker, Json, Objects, Pace, Refusal
+from quorate.simulation.workload_objects.process import LIMIT_S, Pace, current_process, simulated_worker
 
 T = TypeVar("T")
 APPLES, PEARS = ObjectName("cell", "apples"), ObjectName("cell", "pears")
 
 
-def add(state: dict[str, Json], arguments: dict[str, Json], later: list[Later]) -> Json:
-    if state.get("n", 0) + arguments["n"] < 0:
-        raise Refusal({"n": state.get("n", 0)})
-    state["n"] = state.get("n", 0) + arguments["n"]
-    asked = arguments.get("later", ())
-    later += [Later(each["at_ms"], each["url"], json.dumps(each["body"]).encode()) for each in asked]
-    return state["n"]
+class TooFew(quorate.ObjectError):
+    """The argument is the cell's current count."""
 
 
-def grow(state: dict[str, Json], arguments: dict[str, Json], later: list[Later]) -> Json:
-    state["data"] = "x" * arguments["bytes"]
-    return len(state["data"])
+@dataclass
+class Scheduled:
+    """A task with an arbitrary URL and an absolute due time."""
+
+    at_ms: int
+    url: str
+    body: dict[str, int | str]
 
 
-def hang(state: dict[str, Json], arguments: dict[str, Json], later: list[Later]) -> Json:
-    raise Ended
+class Cell(quorate.Object):
+    n: int | None = None
+    """None at first, so that adding 0 creates the object."""
+    data: str = ""
+
+    def add(self, n: int, later: tuple[Scheduled, ...] = (), more: str = "", takes_s: float = 0.0) -> int:
+        """`more` only makes the request larger."""
+        current_process().spend(takes_s)
+        if self.count() + n < 0:
+            raise TooFew(self.count())
+        self.n = self.count() + n
+        for task in later:
+            after_s = max(task.at_ms - current_process().wall_ms(), 0) / 1000
+            self.later(after_s)._ask(task.url, json.dumps(task.body).encode())
+        return self.n
+
+    def count(self) -> int:
+        return self.n or 0
+
+    def grow(self, bytes: int) -> int:
+        self.data = "x" * bytes
+        return len(self.data)
+
+    def hang(self) -> None:
+        current_process().spend(2 * LIMIT_S)
 
 
-def show(state: dict[str, Json], arguments: dict[str, Json], later: list[Later]) -> Json:
-    return state.get("n", 0)
+@quorate.transaction
+async def move(t: quorate.Transaction, source: str, to: str, n: int) -> list[int]:
+    cells = await t.get(Cell, source), await t.get(Cell, to)
+    return [cells[0].add(-n), cells[1].add(n)]
 
 
-async def move(objects: Objects, arguments: dict[str, Json]) -> Json:
-    source = await objects.get(ObjectName("cell", arguments["from"]))
-    target = await objects.get(ObjectName("cell", arguments["to"]))
-    if source.get("n", 0) < arguments["n"]:
-        raise Refusal({"n": source.get("n", 0)})
-    source["n"] = source.get("n", 0) - arguments["n"]
-    target["n"] = target.get("n", 0) + arguments["n"]
-    return [source["n"], target["n"]]
+@quorate.transaction
+async def roll(t: quorate.Transaction) -> int:
+    """Store a different number each time that it runs."""
+    apples = await t.get(Cell, APPLES.key)
+    apples.n = 1000 * current_process().random.randrange(1, 1 << 32)
+    return apples.n
 
 
 class NoFront:
@@ -69,14 +92,19 @@ class NoFront:
 class Cluster:
     """Three nodes, and calls to their doors."""
 
-    def __init__(self, seed: int = 0, quota_bytes: int = 2 << 30, key_limits: OpaqueKeyLimits | None = None) -> None:
+    def __init__(
+        self,
+        seed: int = 0,
+        quota_bytes: int = 2 << 30,
+        key_limits: OpaqueKeyLimits | None = None,
+        served: Iterable[object] = (Cell, move, roll),
+    ) -> None:
         self.requests: list[Send] = []
         self.statuses: list[int | None] = [503, 200]
-        self._rolls = count(1000, 1000)
-        self.methods = {"add": add, "count": show, "grow": grow, "hang": hang}
-        code = Code(self.methods, {"move": move, "roll": self._roll}, self._outside)
+        """The responses to the next outbound requests; None means that the server never responds."""
         self.pace = Pace()
-        service = make_service(lambda: InlineWorker(code, Random(seed), self.pace), NoFront, key_limits)
+        code = Code(served)
+        service = make_service(lambda: simulated_worker(code, self.pace, self._post), NoFront, key_limits)
         create_door = service.create_door
 
         def with_quota(store: Any, group: Any, config: DoorConfig) -> Any:
@@ -89,15 +117,10 @@ class Cluster:
             self.nodes.start(node)
         self.simulation.step_while(lambda: self.nodes.leader() is None)
 
-    async def _roll(self, objects: Objects, arguments: dict[str, Json]) -> Json:
-        """Another number each time that it runs, as if by chance."""
-        apples = await objects.get(APPLES)
-        apples["n"] = next(self._rolls)
-        return apples["n"]
-
-    def _outside(self, request: Send) -> int | None:
+    async def _post(self, request: Send) -> int:
         self.requests.append(request)
-        return self.statuses.pop(0)
+        status = self.statuses.pop(0)
+        return await asyncio.Future[int]() if status is None else status
 
     def door(self, node: int) -> ObjectsDoor:
         group = self.nodes.group(node)
@@ -128,5 +151,5 @@ class Cluster:
         return self.run(node, self.door(node).call(target, "add", json.dumps({"n": n}).encode(), request=request))
 
     def move(self, node: int, source: str, target: str, n: int, **more: Any) -> Outcome:
-        arguments = json.dumps({"from": source, "to": target, "n": n}).encode()
+        arguments = json.dumps({"source": source, "to": target, "n": n}).encode()
         return self.run(node, self.door(node).run("move", arguments, **more))

@@ -39,7 +39,8 @@ class Story:
         place = "leader" if node == self.leader else "follower"
         self.trace.receive(place, self._now_s(), self.trace.send(who, self._now_s(), place, text))
         door = self.cluster.door(node)
-        call = door.call(APPLES, "add" if freshness is None else "count", b'{"n":1}', freshness=freshness)
+        method, arguments = ("add", b'{"n":1}') if freshness is None else ("count", b"{}")
+        call = door.call(APPLES, method, arguments, freshness=freshness)
         asked = self.cluster.simulation.start(self.cluster.nodes.machine(node), call)
 
         def answer() -> None:

@@ -11,6 +11,7 @@ from functools import partial
 
 import pytest
 
+from quorate.objects.kinds import kind_of
 from quorate.objects.messages import ObjectName
 from quorate.services.interface import Freshness, Level
 from quorate.services.objects import runs
@@ -20,7 +21,7 @@ from quorate.services.objects.outcome import Outcome
 from quorate.services.objects.store import DAY_MS
 from quorate.services.objects.tasks import MAX_OUTSIDE
 from quorate.simulation.cluster import host_of
-from tests.services.objects.stage import APPLES, PEARS, Cluster, add
+from tests.services.objects.stage import APPLES, PEARS, Cell, Cluster
 
 
 @pytest.fixture
@@ -40,7 +41,7 @@ def test_any_node_takes_any_call(cluster: Cluster) -> None:
     answers = [outcome.answer for outcome in outcomes]
     assert answers == [b"5", b"10", b"15"], outcomes
     refused = cluster.add(0, APPLES, -20)
-    assert refused.problem is not None and refused.problem.details == b'{"n":15}'
+    assert refused.problem is not None and json.loads(refused.problem.details)["arguments"] == [15]
 
 
 def test_a_transaction_changes_both_or_none(cluster: Cluster) -> None:
@@ -48,13 +49,13 @@ def test_a_transaction_changes_both_or_none(cluster: Cluster) -> None:
     for node in range(3):
         assert cluster.move(node, "apples", "pears", 1).answer == b"[%d,%d]" % (4 - node, node + 1)
     refused = cluster.move(0, "apples", "pears", 3)
-    assert refused.problem is not None and refused.problem.details == b'{"n":2}'
+    assert refused.problem is not None and json.loads(refused.problem.details)["arguments"] == [2]
     assert cluster.add(1, PEARS, 0).answer == b"3"
 
 
 def test_transactions_that_fight_over_an_object_take_turns(cluster: Cluster) -> None:
     cluster.add(0, APPLES, 90)
-    arguments = b'{"from": "apples", "to": "pears", "n": 1}'
+    arguments = b'{"source": "apples", "to": "pears", "n": 1}'
     runs = [
         cluster.simulation.start(cluster.nodes.machine(node), cluster.door(node).run("move", arguments))
         for node in range(3)
@@ -82,7 +83,7 @@ def test_nothing_rests_on_a_run_that_took_no_effect(cluster: Cluster) -> None:
         door, machine = cluster.door(leader), cluster.nodes.machine(leader)
         begun.append(simulation.start(machine, door.run("roll", b"{}", request=request, again=True)))
         simulation.pass_until(simulation.now_s + 0.0005)
-        moving = simulation.start(machine, door.run("move", b'{"from":"apples","to":"pears","n":1}'))
+        moving = simulation.start(machine, door.run("move", b'{"source":"apples","to":"pears","n":1}'))
         for task in (*begun, moving):
             simulation.step_while(partial(_goes_on, task))
         rolled = {int(task.result().answer) for task in begun}
@@ -124,7 +125,7 @@ def test_calls_outlive_their_leader(cluster: Cluster) -> None:
     door = cluster.door(node)
     machine = cluster.nodes.machine(node)
     calls = [cluster.simulation.start(machine, door.call(APPLES, "add", b'{"n":1}')) for _ in range(50)]
-    runs = [cluster.simulation.start(machine, door.run("move", b'{"from":"x","to":"y","n":0}')) for _ in range(9)]
+    runs = [cluster.simulation.start(machine, door.run("move", b'{"source":"x","to":"y","n":0}')) for _ in range(9)]
     cluster.simulation.pass_until(cluster.simulation.now_s + 0.004)
     cluster.nodes.kill(leader)
     cluster.simulation.step_while(lambda: not all(task.done() for task in [*calls, *runs]))
@@ -182,7 +183,7 @@ def test_what_may_have_been_done_is_never_called_too_old(cluster: Cluster, name:
     if name == "call":
         work = door.call(APPLES, "add", b'{"n":1}', request=request)
     else:
-        work = door.run("move", b'{"from":"pears","to":"apples","n":1}', request=request)
+        work = door.run("move", b'{"source":"pears","to":"apples","n":1}', request=request)
     call = cluster.simulation.start(machine, work)
     leads = cluster.door(leader)
     cluster.simulation.step_while(lambda: not leads.summary()["waiting"] and group.store.summary()["objects"] < 2)
@@ -208,7 +209,7 @@ def test_without_a_majority_it_is_certain_that_nothing_is_done(cluster: Cluster)
     told = "not carried out: nobody leads"
     for work in (
         door.call(APPLES, "add", b'{"n":1}', deadline_s=1),
-        door.run("move", b'{"from":"apples","to":"pears","n":1}', deadline_s=1),
+        door.run("move", b'{"source":"apples","to":"pears","n":1}', deadline_s=1),
         door.delete(APPLES, deadline_s=1),
     ):
         problem = cluster.run(node, work).problem
@@ -220,7 +221,7 @@ def test_an_id_of_tomorrow_is_refused_at_once_and_the_right_time_is_told(cluster
     node = cluster.follower
     cluster.nodes.machine(node).wall_jump_ms = 2 * DAY_MS
     door, now_ms = cluster.door(node), cluster.time_ms()
-    arguments = b'{"from":"apples","to":"pears","n":1}'
+    arguments = b'{"source":"apples","to":"pears","n":1}'
     for work in (
         door.run("move", arguments, request=f"{now_ms + 2 * DAY_MS}-tomorrow"),
         door.delete(APPLES, request=f"{now_ms + 2 * DAY_MS}-tomorrow"),
@@ -283,7 +284,7 @@ def test_tasks_are_done_when_their_time_has_come(cluster: Cluster) -> None:
     at_ms = cluster.time_ms() + 2000
     later = [
         {"at_ms": at_ms, "url": "/cell/pears/add", "body": {"n": 7}},
-        {"at_ms": at_ms + 500, "url": "/move", "body": {"from": "pears", "to": "plums", "n": 3}},
+        {"at_ms": at_ms + 500, "url": "/move", "body": {"source": "pears", "to": "plums", "n": 3}},
         {"at_ms": at_ms, "url": "https://bank.example/charge", "body": {"sum": 5}},
     ]
     arguments = json.dumps({"n": 1, "later": later}).encode()
@@ -297,12 +298,13 @@ def test_tasks_are_done_when_their_time_has_come(cluster: Cluster) -> None:
     assert group is not None and group.store.summary()["tasks"] == 0
 
 
-def test_a_task_waits_for_a_node_that_has_its_method(cluster: Cluster) -> None:
+def test_a_task_waits_for_a_node_that_has_its_method(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """While nodes get newer code one after the other, one with the older may lead."""
     later = [{"at_ms": cluster.time_ms(), "url": "/cell/pears/gain", "body": {"n": 7}}]
     cluster.run(0, cluster.door(0).call(APPLES, "add", json.dumps({"n": 1, "later": later}).encode()))
     cluster.simulation.pass_until(cluster.simulation.now_s + 1)
-    cluster.methods["gain"] = add
+    methods = kind_of(Cell).methods
+    monkeypatch.setitem(methods, "gain", methods["add"])
     cluster.simulation.pass_until(cluster.simulation.now_s + 5)
     assert cluster.add(0, PEARS, 0).answer == b"7"
 
@@ -345,7 +347,7 @@ def test_objects_are_listed_in_pages_and_deleted(cluster: Cluster) -> None:
 
 
 def test_the_worker_may_forget_and_begin_anew(cluster: Cluster) -> None:
-    cluster.pace.longest_s, cluster.pace.forgets, cluster.pace.restarts = 0.01, 0.5, 0.1
+    cluster.pace.longest_s, cluster.pace.restarts = 0.01, 0.1
     assert [cluster.add(1, APPLES, 1).answer for _ in range(30)] == [b"%d" % number for number in range(1, 31)]
     assert [cluster.move(2, "apples", "pears", 1).answer for _ in range(9)] == [
         b"[%d,%d]" % (30 - number, number) for number in range(1, 10)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import json
 
-import msgspec
 import pytest
 
-from quorate.objects.messages import Calls, CallsDone
+from quorate.objects.messages import Calls, ToWorker
+from quorate.objects.runner import Runner
 from quorate.services.objects.lines import FIRST_CALLS
-from quorate.simulation.workload_objects.worker import InlineWorker
 from tests.services.objects.stage import APPLES, PEARS, Cluster
 
 
@@ -19,7 +18,7 @@ def test_calls_wait_for_few_of_the_tasks_that_are_due() -> None:
     later = [{"at_ms": 0, "url": f"/cell/{number}/add", "body": {"n": 1}} for number in range(160)]
     arguments = json.dumps({"n": 1, "later": later}).encode()
     cluster.run(0, cluster.door(0).call(APPLES, "add", arguments))
-    cluster.pace.longest_s = 0.02
+    cluster.pace.longest_s = 0.01
     cluster.simulation.pass_until(cluster.simulation.now_s + 0.1)
     began_s = cluster.simulation.now_s
     assert cluster.add(cluster.leader, PEARS, 1).answer == b"2"
@@ -28,17 +27,19 @@ def test_calls_wait_for_few_of_the_tasks_that_are_due() -> None:
 
 def test_slow_calls_of_an_object_run_together_only_as_long_as_others_can_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = []
-    call = InlineWorker._call
+    take = Runner.take
 
-    def call_slowly(worker: InlineWorker, message: Calls) -> CallsDone:
-        sizes.append(len(message.calls))
-        return msgspec.structs.replace(call(worker, message), took_s=0.004 * len(message.calls))
+    def record_size(runner: Runner, message: ToWorker) -> None:
+        if isinstance(message, Calls):
+            sizes.append(len(message.calls))
+        take(runner, message)
 
-    monkeypatch.setattr(InlineWorker, "_call", call_slowly)
+    monkeypatch.setattr(Runner, "take", record_size)
     cluster = Cluster()
     door = cluster.door(cluster.leader)
     machine = cluster.nodes.machine(cluster.leader)
-    asked = [cluster.simulation.start(machine, door.call(APPLES, "add", b'{"n": 1}')) for _ in range(100)]
+    arguments = b'{"n": 1, "takes_s": 0.004}'
+    asked = [cluster.simulation.start(machine, door.call(APPLES, "add", arguments)) for _ in range(100)]
     cluster.simulation.step_while(lambda: not all(task.done() for task in asked))
     assert sorted(int(task.result().answer) for task in asked) == [*range(1, 101)]
     assert sizes[0] <= FIRST_CALLS and max(sizes[1:]) <= 2

@@ -29,7 +29,7 @@ from quorate.objects.messages import (
     ToWorker,
 )
 from quorate.services.objects.ration import Name, Ration, Work, name_of
-from quorate.services.objects.worker_process import WorkerOptions, WorkerProcess
+from quorate.services.objects.worker_process import Spawn, WorkerOptions, WorkerProcess, spawn_subprocess
 
 REMEMBERED_S: Final = 60.0
 ANEW_S: Final = 0.15
@@ -39,8 +39,8 @@ ANEW_S: Final = 0.15
 class _Side:
     """One of the processes."""
 
-    def __init__(self, options: WorkerOptions, is_long: Callable[[_Side, int, int, float], None]) -> None:
-        self.process: Final = WorkerProcess(options, partial(is_long, self))
+    def __init__(self, options: WorkerOptions, is_long: Callable[[_Side, int, int, float], None], spawn: Spawn) -> None:
+        self.process: Final = WorkerProcess(options, partial(is_long, self), spawn)
         self.works: dict[int, Work] = {}
         """What it is for, and has not answered: given to it, or still in the ration."""
         self.ration: Final = Ration()
@@ -59,9 +59,9 @@ class _Side:
 class WorkerPair:
     """`quorate.objects.interface.Worker`."""
 
-    def __init__(self, options: WorkerOptions) -> None:
-        self._quick = _Side(options, self._is_long)
-        self._slow = _Side(options, self._is_long)
+    def __init__(self, options: WorkerOptions, spawn: Spawn = spawn_subprocess) -> None:
+        self._quick = _Side(options, self._is_long, spawn)
+        self._slow = _Side(options, self._is_long, spawn)
         self._heard: Callable[[FromWorker], None] = lambda message: None
         self._catalogue: Catalogue | None = None
         self._slow_until_s: dict[Name, float] = {}

@@ -10,11 +10,11 @@ import signal
 import socket
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol, TypeAlias
 
 from quorate.logs import LogConfig
 from quorate.objects.mark import EXIT_ANEW, Mark
@@ -69,20 +69,111 @@ class WorkerOptions:
         return self.code.read_bytes()
 
 
+class ChildProcess(Protocol):
+    """One running worker process, as its supervisor sees it.  The simulator has its own implementation."""
+
+    async def wait(self) -> int:
+        """Wait until the process ends.  Return its exit code, or the negated number of the signal that killed it."""
+        ...
+
+    def kill(self) -> None:
+        """Send SIGKILL, unless the process has ended."""
+        ...
+
+    def close(self) -> None:
+        """Kill the process and everything that it started."""
+        ...
+
+    def read_mark(self) -> tuple[int, int, int]:
+        """Return what the process last wrote to its `Mark`.  This also works after the process has ended."""
+        ...
+
+    def starved_s(self) -> float:
+        """Return the total time for which the process has waited for a CPU, or 0 if the system does not report it."""
+        ...
+
+
+Spawn: TypeAlias = Callable[[WorkerOptions, Pipe], Awaitable[ChildProcess]]
+"""Starts a worker process and connects the pipe to it.  Raises OSError."""
+
+
+class _Subprocess:
+    """A `ChildProcess` of the operating system."""
+
+    def __init__(self, process: asyncio.subprocess.Process, mark: Mark) -> None:
+        self._process = process
+        self._mark = mark
+
+    async def wait(self) -> int:
+        return await self._process.wait()
+
+    def kill(self) -> None:
+        if self._process.returncode is None:
+            self._process.kill()
+
+    def close(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+
+    def read_mark(self) -> tuple[int, int, int]:
+        return self._mark.read()
+
+    def starved_s(self) -> float:
+        try:
+            return int(Path(f"/proc/{self._process.pid}/schedstat").read_text().split()[1]) / 1e9
+        except (OSError, ValueError, IndexError):
+            return 0.0
+
+
+async def spawn_subprocess(options: WorkerOptions, pipe: Pipe) -> ChildProcess:
+    """Start `quorate.objects.process` and connect the pipe to it.  Raises OSError."""
+    here, there = socket.socketpair()
+    with contextlib.ExitStack() as on_error:
+        on_error.callback(here.close)
+        with there, tempfile.TemporaryFile() as mark_file, tempfile.TemporaryFile() as source:
+            mark_file.write(bytes(Mark.SIZE))  # writing to a sparse file would crash the worker once the disk is full
+            mark_file.flush()
+            mark = Mark(mark_file.fileno())
+            source.write(options.source)
+            source.seek(0)
+            # -P: a module in the current directory must not shadow one of ours.
+            command = (sys.executable, "-P", "-m", "quorate.objects.process", str(options.code))
+            arguments = (
+                *(there.fileno(), mark_file.fileno(), options.limit_s, options.memory_bytes),
+                *(options.log.level, options.log.format, options.node),
+            )
+            process = await asyncio.create_subprocess_exec(
+                *command,
+                *map(str, arguments),
+                stdin=source,
+                pass_fds=(there.fileno(), mark_file.fileno()),
+                start_new_session=True,
+            )
+        child = _Subprocess(process, mark)
+        on_error.callback(child.close)
+        await asyncio.get_running_loop().create_connection(lambda: pipe, sock=here)
+        on_error.pop_all()
+    return child
+
+
 class WorkerProcess:
     """`quorate.objects.interface.Worker`."""
 
     def __init__(
-        self, options: WorkerOptions, is_long: Callable[[int, int, float], None] = lambda work, call, ran_s: None
+        self,
+        options: WorkerOptions,
+        is_long: Callable[[int, int, float], None] = lambda work, call, ran_s: None,
+        spawn: Spawn = spawn_subprocess,
     ) -> None:
         """`is_long` is told what the process is at for long, again and again: a piece of work, the number of the call
         in it, and how long it has run, without the time for which it had no processor."""
         self._options = options
         self._is_long = is_long
+        self._spawn = spawn
         self._heard: Callable[[FromWorker], None] = lambda message: None
         self._pipe: Pipe | None = None
         self._running: asyncio.Task[None] | None = None
-        self._process: asyncio.subprocess.Process | None = None
+        self._process: ChildProcess | None = None
         self._is_given_up = False
         self.is_stuck = False
         """At one method, for long."""
@@ -122,7 +213,7 @@ class WorkerProcess:
 
     def start_anew(self) -> None:
         """End the process, whatever it is at.  Nobody is blamed."""
-        if self._process is not None and self._process.returncode is None:
+        if self._process is not None:
             self._is_given_up = True
             self._process.kill()
 
@@ -138,12 +229,7 @@ class WorkerProcess:
         while True:
             work = 0
             try:
-                with tempfile.TemporaryFile() as file:
-                    file.write(bytes(Mark.SIZE))  # a hole would end who writes there, once the disk is full
-                    file.flush()
-                    mark = Mark(file.fileno())
-                    why = await self._run(file.fileno(), mark)
-                _, work, _ = mark.read()
+                why, work = await self._run()
             except OSError as error:
                 # No process, memory or file is to be had, for now.
                 self._has_loaded = False
@@ -157,69 +243,49 @@ class WorkerProcess:
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
-    async def _run(self, mark_file: int, mark: Mark) -> Problem | None:
-        """One process, from its start to its end; why it ended, unless that was nobody's fault."""
-        options = self._options
+    async def _run(self) -> tuple[Problem | None, int]:
+        """Run one process until it ends.  Return the failure, if it failed, and the work that it was executing."""
         self._has_loaded = self._is_given_up = self.is_stuck = False
         self._under_way.clear()
-        here, there = socket.socketpair()
-        try:
-            # -P: a module that lies in the current folder must not stand in for one of ours.
-            arguments = (*(sys.executable, "-P", "-m", "quorate.objects.process"), str(options.code))
-            more = (
-                *(there.fileno(), mark_file, options.limit_s, options.memory_bytes),
-                *(options.log.level, options.log.format, options.node),
-            )
-            with tempfile.TemporaryFile() as source:
-                source.write(options.source)
-                source.seek(0)
-                process = await asyncio.create_subprocess_exec(
-                    *arguments,
-                    *map(str, more),
-                    stdin=source,
-                    pass_fds=(there.fileno(), mark_file),
-                    start_new_session=True,
-                )
-        except BaseException:
-            here.close()
-            raise
-        finally:
-            there.close()
         pipe = Pipe(FromWorker, self._take, lambda: None)
+        process = await self._spawn(self._options, pipe)
+        self._pipe, self._process = pipe, process
         try:
-            await asyncio.get_running_loop().create_connection(lambda: pipe, sock=here)
-            self._pipe, self._process = pipe, process
-            ended = asyncio.ensure_future(process.wait())
-            if not await self._watch(ended, mark, process.pid):
-                _log.warning("the user's code did not let go for %g s: it is stopped", options.limit_s)
-                process.kill()
-                await ended
-                return Problem("too_long", "TooLong", f"it took longer than {options.limit_s:g} s, and was stopped")
-            code = await ended
-            if code == EXIT_ANEW or self._is_given_up:
-                return None
-            name = KILLED if code in FROM_OUTSIDE else "ProcessEnded"
-            return Problem("failed", name, f"it ended the process that it ran in ({_how(code)})")
+            return await self._supervise(process), process.read_mark()[1]
         finally:
-            self._pipe = None
+            self._pipe = self._process = None
             pipe.close()
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)  # also what the code has started
+            process.close()
 
-    async def _watch(self, ended: asyncio.Future[int], mark: Mark, process_id: int) -> bool:
+    async def _supervise(self, process: ChildProcess) -> Problem | None:
+        """Wait until the process ends, and kill it at the time limit.  Return None if no call is at fault."""
+        limit_s = self._options.limit_s
+        ended = asyncio.ensure_future(process.wait())
+        if not await self._watch(ended, process):
+            _log.warning("the user's code did not let go for %g s: it is stopped", limit_s)
+            process.kill()
+            await ended
+            return Problem("too_long", "TooLong", f"it took longer than {limit_s:g} s, and was stopped")
+        code = await ended
+        if code == EXIT_ANEW or self._is_given_up:
+            return None
+        name = KILLED if code in FROM_OUTSIDE else "ProcessEnded"
+        return Problem("failed", name, f"it ended the process that it ran in ({_how(code)})")
+
+    async def _watch(self, ended: asyncio.Future[int], process: ChildProcess) -> bool:
         """Until the process has ended: True.  False where it does not go on any more."""
         loop = asyncio.get_running_loop()
-        last, since_s, starved_s = mark.read(), loop.time(), 0.0
+        last, since_s, starved_s = process.read_mark(), loop.time(), 0.0
         while not ended.done():
             await self._pause(ended)
-            now = mark.read()
+            now = process.read_mark()
             _, work, call = now
             if now != last or not self._has_loaded:
                 last, since_s, self.is_stuck = now, loop.time(), False
-                starved_s = _starved_s(process_id) if work else 0.0
+                starved_s = process.starved_s() if work else 0.0
             elif loop.time() - since_s >= self._options.limit_s:
                 return False
-            elif work and (ran_s := loop.time() - since_s - _starved_s(process_id) + starved_s) >= LONG_S:
+            elif work and (ran_s := loop.time() - since_s - process.starved_s() + starved_s) >= LONG_S:
                 self.is_stuck = True
                 self._is_long(work, call, ran_s)
         return True
@@ -261,14 +327,6 @@ class WorkerProcess:
 
 def _request_of(message: Calls | Run) -> str:
     return message.request if isinstance(message, Run) else message.calls[0].request
-
-
-def _starved_s(process_id: int) -> float:
-    """How long the process has waited for a processor, as far as the system tells: that is no fault of the code."""
-    try:
-        return int(Path(f"/proc/{process_id}/schedstat").read_text().split()[1]) / 1e9
-    except (OSError, ValueError, IndexError):
-        return 0.0
 
 
 def _how(code: int) -> str:

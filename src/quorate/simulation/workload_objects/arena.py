@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from quorate.checking.serializability import Transaction, TwoMakers, find_cycle
+from quorate.simulation.workload_objects.journals import JournalHistory
 from quorate.simulation.workload_objects.lives import Lives
 
 CLOCK_RATE: Final = 1.05
@@ -40,6 +41,7 @@ class Arena:
     def __init__(self) -> None:
         self.requests: list[Request] = []
         self.lives = Lives()
+        self.journals = JournalHistory()
         self.ended = 0
         """Clients."""
         self._answered: dict[str, list[tuple[float, int]]] = {}

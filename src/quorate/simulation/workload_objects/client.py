@@ -6,12 +6,14 @@ A request whose answer is lost is repeated under the same id, for as long as the
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
 from quorate.errors import OutcomeUnknown, Refused
+from quorate.objects.messages import Problem
 from quorate.objects.requests import make_request_id
 from quorate.services.interface import Level
 from quorate.simulation.framed_client import StateMachineClient
@@ -19,6 +21,7 @@ from quorate.simulation.scenario import ClientWorld
 from quorate.simulation.workload_objects.arena import CLOCK_RATE, Arena
 from quorate.simulation.workload_objects.arena import Request as Recorded
 from quorate.simulation.workload_objects.front import DELETE, Reply, Request
+from quorate.simulation.workload_objects.journals import FIRE, JOURNAL, Receipt, journal_keys, running_timer
 from quorate.simulation.workload_objects.lives import DUST, GRAVE, LEAF
 
 CELLS: Final = ("a", "b", "c", "d")
@@ -65,11 +68,10 @@ class Player:
         key = random.choice(CELLS)
         method = random.choice(["touch", "touch", "touch_even", "look"])
         recorded = Recorded(self._make_id(), self._world.now_s(), touches=() if method == "look" else (key,))
-        arguments: dict[str, object] = {"id": recorded.id}
+        arguments: dict[str, object] = {} if method == "look" else {"id": recorded.id}
         if method != "look" and random.random() < 0.2:
             recorded.then, recorded.then_key = f"then-{recorded.id}", random.choice(CELLS)
-            at_ms = int(self._world.wall_clock() * 1000) + random.randrange(2000)
-            arguments["then"] = {"id": recorded.then, "key": recorded.then_key, "at_ms": at_ms}
+            arguments["then"] = {"id": recorded.then, "key": recorded.then_key, "after_s": random.uniform(0, 2)}
         reply = await self._insist(recorded, Request(method, msgspec.json.encode(arguments), key))
         if reply is not None and reply.problem is None:
             version = msgspec.json.decode(reply.answer, type=int)
@@ -78,7 +80,7 @@ class Player:
             else:
                 recorded.saw, recorded.made = {key: version - 1}, {key: version}
         elif reply is not None and reply.problem is not None:
-            recorded.saw = {key: msgspec.json.decode(reply.problem.details, type=int)}
+            recorded.saw = {key: _refused_at(reply.problem)[key]}
             self._world.coverage["refusals"] += 1
         self._ended(recorded, reply, "calls answered")
 
@@ -92,10 +94,11 @@ class Player:
         arguments = {"id": recorded.id, "see": keys[len(touched) :], "touch": touched, "refuse": refuse}
         reply = await self._insist(recorded, Request("touch_all", msgspec.json.encode(arguments)))
         if reply is not None:
-            told = reply.answer if reply.problem is None else reply.problem.details
-            recorded.saw = msgspec.json.decode(told, type=dict[str, int])
             if reply.problem is None:
+                recorded.saw = msgspec.json.decode(reply.answer, type=dict[str, int])
                 recorded.made = {key: recorded.saw[key] + 1 for key in touched}
+            else:
+                recorded.saw = _refused_at(reply.problem)
         self._ended(recorded, reply, "transactions answered")
 
     async def end_lives(self) -> None:
@@ -128,6 +131,36 @@ class Player:
         else:
             lives.deaths += told
         self._ended(recorded, reply, "lives answered")
+
+    async def use_journals(self) -> None:
+        """Send a burst of concurrent requests, which the leader batches and pipelines."""
+        keys = journal_keys(self._world.now_s())
+        await asyncio.gather(*[self._use_journal(keys) for _ in range(self._world.random.randrange(2, 8))])
+
+    async def _use_journal(self, keys: Sequence[str]) -> None:
+        random, history = self._world.random, self._arena.journals
+        key = random.choice(keys)
+        history.keys[key] = None
+        await asyncio.sleep(random.choice([0.0, random.uniform(0, 0.05)]))
+        name = random.choice(["append", "append", "start_timer", "cancel_timer", "append_in_transaction", "get"])
+        if name == "get":
+            with contextlib.suppress(Refused, OutcomeUnknown):
+                shown = await self._send(Request("", b"{}", key, level=random.choice([*Level]).value, kind=JOURNAL))
+                if shown.problem is None:
+                    history.record_read(key, _entries(shown), shown.revision)
+            return
+        recorded = Recorded(self._make_id(), self._world.now_s())
+        arguments = {"id": recorded.id, "read_revision": random.random() < 0.4}
+        if name == "append_in_transaction":
+            request = Request(name, msgspec.json.encode({**arguments, "key": key}))
+        else:
+            request = Request(name, msgspec.json.encode(arguments), key, kind=JOURNAL)
+        reply = await self._insist(recorded, request)
+        if reply is not None:
+            receipt = msgspec.json.decode(reply.answer, type=Receipt)
+            history.record_write(key, recorded.id, receipt)
+            self._world.coverage["journal revisions"] += receipt.revision is not None
+        self._ended(recorded, reply, "journal writes")
 
     async def _insist(self, recorded: Recorded, request: Request) -> Reply | None:
         """The answer, or a refusal by user code; None where it is unknown, or known that nothing was done."""
@@ -219,7 +252,7 @@ async def live(pause_s: float, world: ClientWorld) -> None:
         player = Player(arena, world, (one, other))
         while not world.stopping:
             changes = [player.touch, player.touch, player.transact, player.transact, player.end_lives]
-            await world.random.choice([*changes, player.look, player.look])()
+            await world.random.choice([*changes, player.use_journals, player.look, player.look])()
             if world.random.random() < 0.5:
                 # Else at once: another node may not have heard yet of what this client did.
                 await asyncio.sleep(world.random.uniform(0, 4 * pause_s))
@@ -233,13 +266,22 @@ async def finish(world: ClientWorld) -> None:
     async with StateMachineClient(world.servers, world.random, CALL_LIMIT_S) as client:
         while True:
             logs = {key: await _log(client, key) for key in CELLS}
-            missing = arena.missing(logs)
+            journals = {key: await _get(client, JOURNAL, key) for key in arena.journals.keys}
+            timers = [running_timer(_entries(shown)) for shown in journals.values()]
+            missing = [*arena.missing(logs), *[f"the timer of {request}" for request in timers if request]]
             if not missing:
                 break
             if world.now_s() > until_s:
                 world.violated("tasks", f"asked for, and never done: {', '.join(missing)}")
                 return
             await asyncio.sleep(PAUSE_S)
+        for key, shown in journals.items():
+            entries = _entries(shown)
+            arena.journals.record_read(key, entries, shown.revision)
+            world.coverage["journal timers fired"] += sum(entry.startswith(FIRE) for entry in entries)
+            for check, text in arena.journals.violations(key, entries):
+                world.violated(check, text)
+                return
         for check, text in arena.contradictions(logs):
             world.violated(check, text)
             return
@@ -248,8 +290,22 @@ async def finish(world: ClientWorld) -> None:
             return
 
 
+def _refused_at(problem: Problem) -> dict[str, int]:
+    """Return the cell versions that a `Refusal` reports."""
+    return msgspec.convert(msgspec.json.decode(problem.details)["arguments"][0], dict[str, int])
+
+
+def _entries(shown: Reply) -> list[str]:
+    """Return the log of a cell or journal from the response to a read."""
+    return msgspec.json.decode(shown.answer, type=dict[str, list[str]])["log"]
+
+
 async def _log(client: StateMachineClient, key: str) -> list[str]:
-    request = msgspec.msgpack.encode(Request("", b"{}", key, level=Level.STRONG.value))
+    return _entries(await _get(client, "cell", key))
+
+
+async def _get(client: StateMachineClient, kind: str, key: str) -> Reply:
+    request = msgspec.msgpack.encode(Request("", b"{}", key, level=Level.STRONG.value, kind=kind))
     while True:
         try:
             reply = msgspec.msgpack.decode(await client.call(request), type=Reply)
@@ -257,7 +313,7 @@ async def _log(client: StateMachineClient, key: str) -> list[str]:
             await asyncio.sleep(PAUSE_S)
             continue
         if reply.problem is None:
-            return msgspec.json.decode(reply.answer, type=dict[str, list[str]]).get("log", [])
+            return reply
 
 
 def arena_of(world: ClientWorld) -> Arena:

@@ -6,56 +6,70 @@ made: how many ids there were then.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Final
 
-import msgspec
-
-from quorate.objects.messages import Later, ObjectName
+from quorate.errors import ObjectError
+from quorate.objects.object import Object
+from quorate.objects.transaction import Transaction, transaction
+from quorate.simulation.workload_objects.journals import Journal, append_in_transaction
 from quorate.simulation.workload_objects.lives import GRAVE, LEAF
-from quorate.simulation.workload_objects.worker import Code, Json, Objects, Refusal
 
 
-def touch(cell: dict[str, Json], arguments: dict[str, Json], later: list[Later]) -> Json:
-    """Make a version.  With `then`, another cell is touched at a time to come."""
-    log = cell.setdefault("log", [])
-    log.append(arguments["id"])
-    if then := arguments.get("then"):
-        body = msgspec.json.encode({"id": then["id"]})
-        later.append(Later(then["at_ms"], f"/cell/{then['key']}/touch", body))
-    return len(log)
+class Refusal(ObjectError):
+    """The request was rejected.  The argument maps each cell that it read to the version that it saw."""
 
 
-def touch_even(cell: dict[str, Json], arguments: dict[str, Json], later: list[Later]) -> Json:
-    """The same, and refused at an odd version."""
-    version = len(cell.get("log", ()))
-    if version % 2:
-        raise Refusal(version)
-    return touch(cell, arguments, later)
+@dataclass
+class FollowUp:
+    """A touch that is scheduled as a task."""
+
+    id: str
+    key: str
+    after_s: float
 
 
-def look(cell: dict[str, Json], arguments: dict[str, Json], later: list[Later]) -> Json:
-    return len(cell.get("log", ()))
+class Cell(Object):
+    """A log of the requests that changed it."""
+
+    log: list[str] = []  # noqa: RUF012, each object gets its own copy
+
+    def touch(self, id: str, then: FollowUp | None = None) -> int:
+        """Append the request id, schedule the follow-up if there is one, and return the new version."""
+        self.log.append(id)
+        if then is not None:
+            self.later(then.after_s).call(Cell.touch, then.key, then.id)
+        return len(self.log)
+
+    def touch_even(self, id: str, then: FollowUp | None = None) -> int:
+        """Like `touch`, but raise `Refusal` if the current version is odd."""
+        if len(self.log) % 2:
+            raise Refusal({self.key: len(self.log)})
+        return self.touch(id, then)
+
+    def look(self) -> int:
+        """Return the current version."""
+        return len(self.log)
 
 
-async def touch_all(objects: Objects, arguments: dict[str, Json]) -> Json:
-    """See some cells, and make a version of others: [versions seen, versions made]."""
-    versions = {}
-    for key in [*arguments["see"], *arguments["touch"]]:
-        versions[key] = len((await objects.get(ObjectName("cell", key))).get("log", ()))
-    if sum(versions.values()) % arguments["refuse"] == 1:
+@transaction
+async def touch_all(t: Transaction, id: str, see: list[str], touch: list[str], refuse: int) -> dict[str, int]:
+    """Read the cells in `see`, touch those in `touch`, and return the versions that all of them had before."""
+    versions = {key: (await t.get(Cell, key)).look() for key in [*see, *touch]}
+    if sum(versions.values()) % refuse == 1:
         raise Refusal(versions)
-    for key in arguments["touch"]:
-        touch(await objects.get(ObjectName("cell", key)), arguments, objects.later)
+    for key in touch:
+        (await t.get(Cell, key)).touch(id)
     return versions
 
 
-async def bury(objects: Objects, arguments: dict[str, Json]) -> Json:
-    """Delete the leaf (`lives`): how many versions it had."""
-    leaf, grave = ObjectName("cell", LEAF), await objects.get(ObjectName("cell", GRAVE))
-    log = (await objects.get(leaf)).get("log", [])
-    grave.setdefault("log", []).extend([*log, arguments["id"]])
-    objects.delete(leaf)
-    return len(log)
+@transaction
+async def bury(t: Transaction, id: str) -> int:
+    """Move the leaf's log to the grave and delete the leaf (see `lives`).  Return how many versions it had."""
+    grave, leaf = await t.get(Cell, GRAVE), await t.get(Cell, LEAF)
+    grave.log.extend([*leaf.log, id])
+    t.delete(leaf)
+    return len(leaf.log)
 
 
-CELLS: Final = Code({"touch": touch, "touch_even": touch_even, "look": look}, {"touch_all": touch_all, "bury": bury})
+SERVED: Final = (Cell, touch_all, bury, Journal, append_in_transaction)

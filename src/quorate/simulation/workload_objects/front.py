@@ -29,6 +29,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     """Of what only reads."""
     max_age_ms: int = 0
     token: int = 0
+    kind: str = "cell"
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):
@@ -38,6 +39,7 @@ class Reply(msgspec.Struct, frozen=True, array_like=True):
     problem: Problem | None
     token: int
     age_ms: int | None
+    revision: int
 
 
 class SimulatedFront:
@@ -68,12 +70,12 @@ class SimulatedFront:
                 request.name, request.arguments, request=request.request, again=request.again, deadline_s=DEADLINE_S
             )
         elif request.name == DELETE:
-            target = ObjectName("cell", request.key)
+            target = ObjectName(request.kind, request.key)
             outcome = await self.door.delete(target, request=request.request, deadline_s=DEADLINE_S)
         else:
             freshness = Freshness(Level(request.level), request.max_age_ms, request.token) if request.level else None
             outcome = await self.door.call(
-                ObjectName("cell", request.key),
+                ObjectName(request.kind, request.key),
                 request.name,
                 request.arguments,
                 request=request.request,
@@ -81,7 +83,8 @@ class SimulatedFront:
                 freshness=freshness,
                 deadline_s=DEADLINE_S,
             )
-        return msgspec.msgpack.encode(Reply(outcome.answer, outcome.problem, outcome.token, outcome.age_ms))
+        reply = Reply(outcome.answer, outcome.problem, outcome.token, outcome.age_ms, outcome.revision)
+        return msgspec.msgpack.encode(reply)
 
 
 class _Link(asyncio.Protocol):

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
-from random import Random
+from functools import cache, partial
 from typing import Final
 
 from quorate.consensus.replica import NodeId
+from quorate.objects.code import Code
 from quorate.services.interface import Service
 from quorate.services.objects.service import make_service
 from quorate.simulation.framed_wire import describe
@@ -17,15 +17,20 @@ from quorate.simulation.scenario import Scenario, ScenarioUnderTest, ScenarioWor
 from quorate.simulation.scheduler import Simulation
 from quorate.simulation.store_agreement import StoreAgreement
 from quorate.simulation.workload_objects.client import finish, live
-from quorate.simulation.workload_objects.code import CELLS
+from quorate.simulation.workload_objects.code import SERVED
 from quorate.simulation.workload_objects.front import SimulatedFront
-from quorate.simulation.workload_objects.worker import InlineWorker, Pace
+from quorate.simulation.workload_objects.process import Pace, simulated_worker
 
-PACE: Final = Pace(longest_s=0.004, forgets=0.2, restarts=0.002)
+PACE: Final = Pace(longest_s=0.002, restarts=0.002)
+
+
+@cache
+def _code() -> Code:
+    return Code(SERVED)
 
 
 class ObjectsUnderTest:
-    """The objects' door, lines and store, with user code that runs in the node's loop."""
+    """The objects' door, lines and store, with the production worker in simulated processes."""
 
     name = "objects"
     clients_return = True
@@ -33,11 +38,11 @@ class ObjectsUnderTest:
     required_coverage: tuple[str, ...] = (
         *("calls answered", "transactions answered", "refusals", "requests repeated", "unknown outcomes"),
         *("strong reads", "bounded reads", "session reads", "eventual reads", "problem too_old", "problem conflict"),
-        "lives answered",
+        *("lives answered", "journal writes", "journal revisions", "journal timers fired"),
     )
 
     def service(self, node: NodeId, agreement: StoreAgreement) -> Service:
-        service = make_service(lambda: InlineWorker(CELLS, Random(f"worker {node}"), PACE), SimulatedFront)
+        service = make_service(lambda: simulated_worker(_code(), PACE), SimulatedFront)
         return replace(service, create_store=lambda: ObservedStore(agreement, node))
 
     def workload(self, simulation: Simulation, servers: list[str], plan: Plan) -> ScenarioWorkload:
