@@ -85,3 +85,23 @@ def test_no_money_is_made_or_lost_while_leaders_are_killed(make_cluster: MakeClu
         k: money for k, money in ledger.money.items() if money
     }
     assert sum(found.values()) == 0
+
+
+@pytest.mark.thorough
+def test_client_leaves_a_node_that_has_no_leader(make_cluster: MakeCluster) -> None:
+    code = {"objects": {"code": str(Path(bank.__file__))}}
+    healthy = make_cluster(1, code, services=["objects"]).start()
+    broken = make_cluster(2, code, services=["objects"]).start()
+    healthy.wait_ready()
+    alone = broken.wait_ready()
+    urls = [f"http://{node.config.listen.objects}" for node in (alone, healthy.nodes[0])]
+    # A second cluster takes the place of the majority: only the client's choice of a node is under test.
+    follower = next(node for node in broken.nodes if node is not alone)
+    follower.suspend()
+    # The node accepts the first call while it still leads, and refuses the second one at once.
+    for _ in range(2):
+        with quorate.Objects(urls, timeout=READY_S) as objects:
+            objects.run(bank.transfer, "a", "b", 1)
+    follower.kill()
+    with quorate.Objects(urls[0], timeout=1) as objects, pytest.raises(quorate.Unavailable):
+        objects.run(bank.transfer, "a", "b", 1)

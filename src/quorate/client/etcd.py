@@ -1,9 +1,10 @@
 """A small asyncio client of etcd's v3 API, for Quorate and for etcd itself.
 
 It keeps one connection at a time to one of its members, and goes on to the next when that is lost, does not answer, or
-says that it cannot.  Watches go on by themselves where they were.  It sends no request twice, except by `read`: a call
-whose answer did not come raises OutcomeUnknown, and only the caller can know whether asking again is safe.  Calls made
-while there is no connection wait for one, as long as a call may take.
+says that it cannot.  Watches go on by themselves where they were.  A request that a member refuses for lack of a leader
+was not executed, so it is retried.  Apart from that and from `read`, no request is sent twice: a call whose answer did
+not come raises OutcomeUnknown, and only the caller can know whether asking again is safe.  Calls made while there is no
+connection wait for one, as long as a call may take.
 
 Requests and answers are etcd's messages (`quorate.client.messages`), as its API reference has them:
 
@@ -38,7 +39,7 @@ from quorate.client.etcd_errors import (
 )
 from quorate.client.etcd_leases import KeepAlives
 from quorate.client.etcd_users import User, wants_token
-from quorate.client.etcd_watches import Watch, Watches
+from quorate.client.etcd_watches import REQUIRE_LEADER, Watch, Watches
 from quorate.client.messages import (
     CompactionRequest,
     CompactionResponse,
@@ -81,6 +82,12 @@ FINISH_LIMIT_S: Final = 1.0
 """As long may calls under way take on a connection whose server wants to stop, before the next one is made."""
 RETRY_DELAY_MS: Final = 100
 """Between two rounds through the members, and before a stream is opened again: as long again by chance."""
+ELECTION_WAIT_S: Final = 0.5
+"""How long a call retries on a member without a leader before it tries the next member.  Most elections are over by
+then, so they do not make every client reconnect."""
+NO_LEADER_DELAY_S: Final = 0.05
+RETRY_SHARE: Final = 0.9
+"""Retries end after this share of the timeout.  A later one could time out, and make a certain outcome unknown."""
 
 
 class _Link:
@@ -93,6 +100,24 @@ class _Link:
         """Not to be used any more."""
         self.is_cut = False
         """Calls under way must not end by themselves."""
+        self.calls = 0
+        """The number of unary calls in flight."""
+        self.drains = False
+        """The member has no leader but still responds, so calls in flight get to see their own refusal."""
+
+    async def unary(self, path: str, message: bytes, timeout_s: float, metadata: Sequence[tuple[str, str]]) -> bytes:
+        self.calls += 1
+        try:
+            return await self.channel.unary(path, message, timeout_s, metadata)
+        finally:
+            self.calls -= 1
+
+    async def drain(self) -> None:
+        """Wait briefly for the calls in flight.  Closing the connection would make their outcome unknown."""
+        loop = asyncio.get_running_loop()
+        until_s = loop.time() + FINISH_LIMIT_S
+        while self.calls and loop.time() < until_s:  # noqa: ASYNC110 (an event would cost every call)
+            await asyncio.sleep(NO_LEADER_DELAY_S / 10)
 
 
 class EtcdClient:
@@ -114,14 +139,21 @@ class EtcdClient:
         user: str = "",
         password: str = "",
         first_limit_s: float = inf,
+        *,
+        find_leader: bool = True,
     ) -> None:
-        """Until it has reached a server, a call waits for `first_limit_s` seconds at most: the address may be wrong."""
+        """Until it has reached a server, a call waits for `first_limit_s` seconds at most: the address may be wrong.
+
+        With `find_leader=False`, a member without a leader may hold a request, and its refusal is not retried.
+        """
         if not endpoints:
             raise ValueError("endpoints: expected at least one host:port")
         self._members = [_host_and_port(endpoint) for endpoint in endpoints]
         self._random = random
         self._timeout_s = timeout_s
         self._first_limit_s = first_limit_s
+        self._find_leader = find_leader
+        self._election_wait_s = min(ELECTION_WAIT_S, timeout_s / (2 * len(self._members)))
         self._tls = tls
         if tls is not None:
             tls.set_alpn_protocols(["h2"])
@@ -267,14 +299,18 @@ class EtcdClient:
         until_s = loop.time() + self._timeout_s
         # The same for all calls that need not wait: so their headers are the same, too.
         left_s = self._timeout_s
+        metadata = REQUIRE_LEADER if self._find_leader and _needs_leader(method, request) else ()
+        retry_until_s = until_s - (1 - RETRY_SHARE) * self._timeout_s
+        refused_by: _Link | None = None
+        leave_at_s = inf
         while True:
             link = self._link
             if link is None:
-                link = await self._connected(method, until_s)
+                link = await self._connected(method, until_s if refused_by is None else retry_until_s)
                 left_s = max(until_s - loop.time(), 0.0)
             shown = link.channel.metadata if self._user else ()
             try:
-                return kind.FromString(await link.channel.unary(f"/etcdserverpb.{method}", message, left_s))
+                return kind.FromString(await link.unary(f"/etcdserverpb.{method}", message, left_s, metadata))
             except NotSentError as error:
                 # Only this may be tried again: no server has looked at it.
                 if loop.time() >= until_s:
@@ -287,6 +323,15 @@ class EtcdClient:
             except GrpcError as error:
                 if self._user is not None and wants_token(error):
                     await self._renew_token(self._user, link, shown, method, until_s)
+                    left_s = max(until_s - loop.time(), 0.0)
+                    continue
+                if metadata and _is_no_leader(error):
+                    if link is not refused_by:
+                        refused_by, leave_at_s = link, loop.time() + self._election_wait_s
+                    await self._pause_without_leader(link, min(leave_at_s, retry_until_s))
+                    if loop.time() >= retry_until_s:
+                        raise error_for(error, method) from error
+                    left_s = until_s - loop.time()
                     continue
                 if is_in_trouble(error):
                     self._leave(link, error.message)
@@ -297,15 +342,26 @@ class EtcdClient:
             except MalformedMessage as error:
                 raise OutcomeUnknown(f"{method}: {error}") from error
 
+    async def _pause_without_leader(self, link: _Link, leave_at_s: float) -> None:
+        """Wait before a retry on a member that has no leader, or move to the next member once `leave_at_s` is due."""
+        loop = asyncio.get_running_loop()
+        await asyncio.sleep(min(NO_LEADER_DELAY_S, max(leave_at_s - loop.time(), 0.0)))
+        if loop.time() >= leave_at_s:
+            link.drains = True
+            self._leave(link, f"{link.member} has no leader")
+
     async def _renew_token(
         self, user: User, link: _Link, refused: tuple[tuple[str, str], ...], what: str, until_s: float
     ) -> None:
         """Raises NotDone, because the call that wants the token was refused."""
+        loop = asyncio.get_running_loop()
         try:
-            await user.log_in(link.channel, refused, max(until_s - asyncio.get_running_loop().time(), 0.0))
+            await user.log_in(link.channel, refused, max(until_s - loop.time(), 0.0))
         except GrpcError as error:
             if is_in_trouble(error):
                 self._leave(link, error.message)
+                if self._find_leader and _is_no_leader(error) and loop.time() < until_s:
+                    return  # the call is retried on the next member
             raise not_done(f"{what}: no token: {error.message}", error_for(error, what).error) from error
 
     async def _connected(self, what: str, until_s: float) -> _Link:
@@ -382,6 +438,8 @@ class EtcdClient:
         ]
         try:
             await link.dropped.wait()
+            if link.drains:
+                await link.drain()
         finally:
             self._leave(link, "the client was closed")
             for stream in streams:
@@ -404,12 +462,24 @@ class EtcdClient:
                 await serve(link.channel)
             except GrpcError as error:
                 if is_in_trouble(error):
+                    link.drains |= self._find_leader and _is_no_leader(error)
                     self._leave(link, error.message)
                     return
                 LOG.info("a stream to %s ended: %s", link.member, error)
                 if wants_token(error):
                     await self._log_in(link.channel)
             await asyncio.sleep(self._retry_delay_s())
+
+
+def _needs_leader(method: str, request: Message) -> bool:
+    """Return whether a member without a leader cannot serve this request."""
+    if isinstance(request, RangeRequest):
+        return not request.serializable
+    return method.startswith(("KV/", "Lease/", "Auth/"))
+
+
+def _is_no_leader(error: GrpcError) -> bool:
+    return (error.code, error.message) == EtcdError.NO_LEADER.value
 
 
 def _report(task: asyncio.Task[None]) -> None:

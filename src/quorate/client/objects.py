@@ -60,6 +60,9 @@ MARGIN_S: Final = 0.1
 MARGIN: Final = 0.03
 """The same, of a long time limit."""
 
+REQUIRE_LEADER: Final[Mapping[str, str]] = MappingProxyType({"quorate-require-leader": "true"})
+"""Makes a node without a leader refuse a request at once, so that there is time left to try the other nodes."""
+
 PROBLEMS: Final[Mapping[str, type[QuorateError]]] = MappingProxyType(
     {
         "not_found": InvalidCommand,
@@ -256,12 +259,17 @@ class AsyncObjects:
         while (left_s := deadline_s - loop.time()) > (self._margin_s if tries else 0):
             tries += 1
             node = self._nodes[(self._at if first is None or tries > 1 else first) % len(self._nodes)]
+            node_timeout_s = min(left_s - self._margin_s, MAX_TIMEOUT_S)
+            if first is not None and tries < len(self._nodes):
+                # This read needs no leader, but a partitioned node may never get recent enough to serve it.
+                node_timeout_s = min(node_timeout_s / 2, SILENCE_S)
             own = {
+                **(REQUIRE_LEADER if first is None else {}),
                 **self._who,
                 "content-type": "application/json",
                 "idempotency-key": request,
                 "quorate-attempt": "2" if may_be_done else "1",  # what was surely not done is no attempt
-                "quorate-timeout": f"{min(left_s - self._margin_s, MAX_TIMEOUT_S):.3f}",
+                "quorate-timeout": f"{node_timeout_s:.3f}",
             }
             try:
                 async with asyncio.timeout_at(deadline_s) as limit:
@@ -279,10 +287,7 @@ class AsyncObjects:
             else:
                 if answer.status == 200:
                     self._token = max(self._token, int(answer.headers.get("quorate-token", 0)))
-                    if loop.time() >= self._learn_s:
-                        self._learn_s = loop.time() + self._learn_pause_s
-                        self._learn_pause_s = min(2 * self._learn_pause_s, LONGEST_LEARN_PAUSE_S)
-                        self._learning = asyncio.create_task(self._learn(node))
+                    self._learn_if_due(node, loop.time())
                     return answer
                 problem = _problem_of(answer)
                 last = _error_of(problem)
@@ -296,6 +301,7 @@ class AsyncObjects:
                 if problem.code not in ("unavailable", "unknown"):
                     raise last
                 may_be_done |= problem.code == "unknown"
+                self._learn_if_due(node, loop.time())  # a node without a leader still knows the other nodes
             if first is None or tries > 1:
                 self._at += 1
             if tries >= len(self._nodes):
@@ -310,9 +316,16 @@ class AsyncObjects:
         if limit not in self._asking or self._closed:
             return
         if node not in self._probes:
-            self._probes[node] = asyncio.create_task(node.is_there("/-/nodes", SILENCE_S))
+            self._probes[node] = asyncio.create_task(self._is_healthy(node))
             self._probes[node].add_done_callback(lambda _: self._probes.pop(node))
         self._probes[node].add_done_callback(partial(self._judge, node, limit))
+
+    async def _is_healthy(self, node: HttpClient) -> bool:
+        """Return whether the node responds and still has a leader, so that waiting for its response is worthwhile."""
+        answer = await node.probe("/-/nodes", {**self._who, **REQUIRE_LEADER}, SILENCE_S)
+        if answer is None:
+            return False
+        return answer.status != HTTPStatus.SERVICE_UNAVAILABLE or answer.body == TOO_MANY_CONNECTIONS.body
 
     def _judge(self, node: HttpClient, limit: asyncio.Timeout, probe: asyncio.Task[bool]) -> None:
         if probe.cancelled() or limit not in self._asking:
@@ -322,6 +335,12 @@ class AsyncObjects:
             loop.call_later(SILENCE_S, self._doubt, node, limit)
         else:
             limit.reschedule(loop.time())
+
+    def _learn_if_due(self, node: HttpClient, now_s: float) -> None:
+        if now_s >= self._learn_s and not self._closed:
+            self._learn_s = now_s + self._learn_pause_s
+            self._learn_pause_s = min(2 * self._learn_pause_s, LONGEST_LEARN_PAUSE_S)
+            self._learning = asyncio.create_task(self._learn(node))
 
     async def _learn(self, node: HttpClient) -> None:
         """Where the other nodes are, in case that this one dies."""

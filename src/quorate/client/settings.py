@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from random import SystemRandom
 from typing import TYPE_CHECKING, Final, TypedDict
 
+from quorate.client.tls import ReloadingContext
+
 if TYPE_CHECKING:
     from quorate.consensus.replica import RandomSource
 
@@ -124,11 +126,10 @@ def _with_port(endpoint: str) -> str:
 
 
 def tls_context(options: Options) -> ssl.SSLContext:
-    """Of the files that they name.  Raises OSError; ssl.SSLError where they are not what they should be."""
-    for file in (options.get("ca"), options.get("cert"), options.get("key")):
-        if file is not None:
-            os.stat(file)  # whose error names the file, which that of `ssl` does not
-    context = ssl.create_default_context(cafile=options.get("ca"))
-    if "cert" in options:
-        context.load_cert_chain(options["cert"], options.get("key"))
-    return context
+    """Return a client context that follows changes to the `ca`, `cert` and `key` files.
+
+    Raises:
+        OSError: A file cannot be read.
+        ssl.SSLError: A file is not valid PEM, or the key does not match the certificate.
+    """
+    return ReloadingContext(options.get("ca"), options.get("cert"), options.get("key"))

@@ -62,20 +62,17 @@ class HttpClient:
                 else:
                     connection.close()
 
-    async def is_there(self, path: str, limit_s: float) -> bool:
-        """Whether the server answers anything at all, whatever is under way already."""
+    async def probe(self, path: str, headers: Mapping[str, str], limit_s: float) -> Response | None:
+        """Send a GET on a new connection, ahead of any queued requests.  Return None if no response comes in time."""
         try:
             async with asyncio.timeout(limit_s):
                 connection = _Connection(*await self._connect())
                 try:
-                    await connection.exchange("GET", path, {"host": self.host}, b"")
+                    return await connection.exchange("GET", path, {"host": self.host, **headers}, b"")
                 finally:
                     connection.close()
-        except OSError:
-            return False
-        except h11.RemoteProtocolError:
-            return True
-        return True
+        except (OSError, h11.RemoteProtocolError):
+            return None
 
     def _take_idle(self) -> _Connection | None:
         while self._idle:

@@ -111,6 +111,10 @@ class ObjectsDoor:
         """What the code offers; None until it is loaded."""
         return self._works.catalogue
 
+    def has_leader(self) -> bool:
+        """Return whether this node knows a leader."""
+        return self._group.leadership.leader is not None
+
     # --- for callers -------------------------------------------------------------------------
 
     def ask(

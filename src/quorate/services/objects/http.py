@@ -15,6 +15,7 @@ Headers of a request, all of them optional:
     quorate-consistency: bounded; max-age=0.5     of a GET: strong, bounded, session or eventual
     quorate-token: 17                             of a client's last answer, for its session
     quorate-timeout: 2.5                          seconds
+    quorate-require-leader: true                  fail at once, instead of waiting, if this node has no leader
     authorization: Bearer TOKEN                   where `objects.tokens` is set
 
 An answer has `quorate-token`, and `quorate-consistency` with the level that it had and how old it may be, in seconds.
@@ -91,6 +92,10 @@ class Engine(Protocol):
     @property
     def catalogue(self) -> Catalogue | None:
         """None until the code is loaded."""
+        ...
+
+    def has_leader(self) -> bool:
+        """Return whether this node knows a leader."""
         ...
 
     def ask(
@@ -194,8 +199,10 @@ class HttpFront:
                 if manner is None or request.headers is not manner.headers or self._holder_of is not None:
                     self._check(request)
                     manner = self._manner = _Manner(request)
-                return self._post(request, manner)
+                return self._refusal_without_leader(request) or self._post(request, manner)
             self._check(request)
+            if refusal := self._refusal_without_leader(request):
+                return refusal
             if request.method in ("GET", "HEAD"):
                 return self._get(request)
             if request.method == "DELETE":
@@ -227,6 +234,12 @@ class HttpFront:
         kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
         if request.method == "POST" and kind != "application/json":
             raise _Refused("unsupported", "say that the arguments are JSON: -H 'content-type: application/json'")
+
+    def _refusal_without_leader(self, request: Request) -> Answer | None:
+        """Return a 503 response if the caller would rather try another node than wait here for a leader."""
+        if self._engine.has_leader() or request.headers.get("quorate-require-leader") != "true":
+            return None
+        return _answer_of(unavailable("this node has no leader"))
 
     # --- requests ----------------------------------------------------------------------------
 

@@ -126,7 +126,8 @@ class RecordedClient:
         """`user`: also its password."""
         self.recorder = recorder
         self.name = name
-        self.etcd = EtcdClient(servers, random, user=user, password=user)
+        # The history must show each refusal, and the servers' handling of held requests must be exercised.
+        self.etcd = EtcdClient(servers, random, user=user, password=user, find_leader=False)
         self.process = ""
         self.calls = 0
         self.completed = 0

@@ -1,0 +1,69 @@
+"""A TLS client context that picks up rotated certificate files."""
+
+from __future__ import annotations
+
+import logging
+import os
+import ssl
+from collections.abc import Callable, Iterable
+from typing import Any, Final, Self, TypeAlias
+
+LOG: Final = logging.getLogger("quorate.client.tls")
+
+File: TypeAlias = str | os.PathLike[str] | None
+
+
+class ReloadingContext(ssl.SSLContext):
+    """Makes each new connection with the current contents of the CA, certificate and key files.
+
+    OpenSSL cannot remove a CA from a context, and a failed load can leave a context without a usable key.  So this
+    class delegates to an inner context, which it replaces as a whole.  It is a subclass because event loops accept only
+    an `ssl.SSLContext`.  Of the settings, only `set_alpn_protocols` is passed on.
+    """
+
+    def __new__(cls, ca: File, cert: File, key: File) -> Self:
+        return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
+
+    def __init__(self, ca: File, cert: File, key: File) -> None:
+        """Load the files.  Raises OSError or ssl.SSLError if they cannot be used."""
+        # Absolute paths, because the program may change its working directory.
+        self._files = [None if file is None else os.path.join(os.getcwd(), file) for file in (ca, cert, key)]
+        self._protocols: list[str] = []
+        self._version = self._file_versions()
+        self._context = self._load(password=None)
+
+    def set_alpn_protocols(self, alpn_protocols: Iterable[str]) -> None:
+        self._protocols = [*alpn_protocols]
+        self._context.set_alpn_protocols(self._protocols)
+
+    def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
+        return self._current().wrap_bio(*args, **kwargs)
+
+    def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
+        return self._current().wrap_socket(*args, **kwargs)
+
+    def _current(self) -> ssl.SSLContext:
+        """Reload the files if they have changed.  Keep the previous context if a rotation is only half done."""
+        try:
+            version = self._file_versions()
+            if version != self._version:
+                self._version = version
+                self._context = self._load(password=bytes)  # never prompt for a passphrase on the event loop
+                LOG.info("reloaded the TLS certificates")
+        except OSError as error:
+            LOG.warning("cannot reload the TLS certificates, so the previous ones stay in use: %s", error)
+        return self._context
+
+    def _file_versions(self) -> list[tuple[int, ...]]:
+        """Raises OSError, whose message names the missing file.  The message of `ssl` does not."""
+        stats = [os.stat(file) for file in self._files if file is not None]
+        return [(stat.st_ino, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_size) for stat in stats]
+
+    def _load(self, password: Callable[[], bytes] | None) -> ssl.SSLContext:
+        ca, cert, key = self._files
+        context = ssl.create_default_context(cafile=ca)
+        if cert is not None:
+            context.load_cert_chain(cert, key, password)
+        if self._protocols:
+            context.set_alpn_protocols(self._protocols)
+        return context
