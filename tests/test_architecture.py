@@ -93,6 +93,9 @@ MUTABLE_CALLS = {
     *("array", "count", "cycle", "iter", "WeakKeyDictionary", "WeakValueDictionary", "WeakSet"),
 }
 
+MUTABLE_EXCEPTIONS = {("quorate.client.session", "_BY_LEASE")}
+"""Process-wide state that is allowed.  Each one's docstring says why."""
+
 MAX_FILE_LINES = 1000
 MAX_FUNCTION_LINES = 80
 
@@ -245,6 +248,7 @@ def mutable_state(module: Module) -> Iterator[str]:
             elif isinstance(statement, ast.Assign | ast.AnnAssign) and statement.value is not None:
                 targets = statement.targets if isinstance(statement, ast.Assign) else [statement.target]
                 names = {ast.unparse(target) for target in targets}
+                names -= {name for owner, name in MUTABLE_EXCEPTIONS if owner == where}
                 # msgspec copies an empty display that is a field's default; __all__ is a list by custom.
                 empty_default = (
                     isinstance(statement, ast.AnnAssign)

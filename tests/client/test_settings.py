@@ -85,3 +85,8 @@ def test_what_is_no_name_or_time_to_live(quorate_server: quorate.Server) -> None
 
 def test_the_tab_key_finds_what_is_imported_late() -> None:
     assert {*quorate.__all__} <= {*dir(quorate)}
+
+
+def test_type_checkers_reject_a_misspelled_name() -> None:
+    with pytest.raises(AttributeError):
+        _ = quorate.Clinet  # type: ignore[attr-defined]  # strict mypy fails on this comment if it accepts the name

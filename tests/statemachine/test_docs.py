@@ -74,4 +74,4 @@ def test_each_name_of_the_package_is_explained() -> None:
     assert [name for name in of_classes if f"quorate.{name}" not in text] == []
     assert {name: getattr(quorate, name).__doc__ for name in quorate.__all__}
     with pytest.raises(AttributeError, match="has no attribute 'Nothing'"):
-        _ = quorate.Nothing
+        _ = quorate.Nothing  # type: ignore[attr-defined]

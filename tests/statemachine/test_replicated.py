@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 import logging
+import signal
+import socket
 import sys
 import threading
 from collections.abc import Callable, Coroutine
@@ -15,6 +19,7 @@ import pytest
 
 import quorate
 from quorate.certificates import Authority
+from quorate.node.node import Node
 from quorate.node.snapshotting import DamagedData
 from quorate.services.interface import Freshness, Reading
 from quorate.statemachine.door import CallerDoor
@@ -546,3 +551,59 @@ def test_a_state_that_cannot_be_written_is_told_in_the_log(tmp_path: Path, caplo
                 assert await node.submit(Careless.add, "apples") == 1
 
     run(shop())
+
+
+def assert_free(*addresses: str) -> None:
+    for address in addresses:
+        host, _, port = address.rpartition(":")
+        socket.create_server((host, int(port))).close()
+
+
+@pytest.mark.parametrize("how", ["cancel", "stop"])
+def test_interrupted_start_releases_ports_and_data(tmp_path: Path, peers: Peers, how: str) -> None:
+    peer, admin = peers(2)
+    stock = quorate.Replicated(Stock, node=0, members={0: peer}, data=tmp_path, admin=admin)
+
+    async def interrupt_at_each_step() -> None:
+        for steps in itertools.count(1):
+            starting = asyncio.ensure_future(stock.start())
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            if starting.done():
+                await starting
+                await stock.stop()
+                return
+            if how == "cancel":
+                starting.cancel()
+            else:
+                await stock.stop()
+            with contextlib.suppress(asyncio.CancelledError, quorate.NodeStopped):
+                await starting
+            assert_free(peer, admin)
+
+    run(interrupt_at_each_step())
+
+
+def test_ctrl_c_stops_a_blocking_node_that_is_starting(
+    tmp_path: Path, peers: Peers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (peer,) = peers(1)
+    stock = quorate.BlockingReplicated(Stock, node=0, members={0: peer}, data=tmp_path)
+    start = Node.start
+
+    async def start_slowly(node: Node) -> None:
+        await start(node)
+        await asyncio.sleep(0.05)
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+        await asyncio.Event().wait()
+
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with monkeypatch.context() as patches, pytest.raises(KeyboardInterrupt):
+            patches.setattr(Node, "start", start_slowly)
+            stock.start()
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert_free(peer)
+    with stock:
+        stock.wait_ready(LIMIT_S)

@@ -9,6 +9,7 @@ import os
 import signal
 import socket
 import threading
+import unittest
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -21,6 +22,7 @@ import quorate
 from quorate.client import messages
 from quorate.client.etcd import EtcdClient
 from quorate.storage.memory_disk import MemoryFile
+from quorate.testing import ServerTestCase
 
 LIMIT_S = 30
 
@@ -159,3 +161,61 @@ def test_it_leaves_the_process_as_it_was(tmp_path: Path, monkeypatch: pytest.Mon
     # Threads and files that earlier tests left may end meanwhile.
     assert set(threading.enumerate()) <= threads and len(os.listdir("/dev/fd")) <= files
     assert os.listdir() == ["data"]
+
+
+@pytest.fixture
+def production_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("QUORATE_URL", "https://127.0.0.1:1")
+    monkeypatch.setenv("QUORATE_CA", "production-ca.pem")
+    monkeypatch.setenv("QUORATE_OBJECTS", "http://127.0.0.1:1")
+
+
+def test_client_without_an_address_uses_the_fixture(
+    production_environment: None, quorate_server: quorate.Server
+) -> None:
+    with quorate.Client() as bare, quorate.Client(quorate_server.address) as explicit:
+        bare.put("key", "value")
+        assert explicit.get("key") is not None
+    with pytest.raises(ValueError, match="pass an address to Objects"):
+        quorate.Objects()
+
+
+def test_client_without_an_address_uses_the_server_of_a_test_case(production_environment: None) -> None:
+    class Case(ServerTestCase):
+        def runTest(self) -> None:
+            with self.assertRaisesRegex(ValueError, "use self.server"):
+                quorate.Client()
+            with quorate.Client(self.server.address) as explicit, quorate.Client() as bare:
+                bare.put("key", "value")
+                assert explicit.get("key") is not None
+
+    result = unittest.TestResult()
+    Case().run(result)
+    assert (result.testsRun, result.errors, result.failures) == (1, [], [])
+    assert os.environ["QUORATE_URL"] == "https://127.0.0.1:1"
+
+
+def test_lock_is_not_held_once_expire_sessions_returns(quorate_server: quorate.Server) -> None:
+    async def use() -> None:
+        async with quorate.AsyncClient(quorate_server.address) as client:
+            with pytest.raises(quorate.LockLost):
+                async with client.lock("printer") as lock:
+                    quorate_server.expire_sessions()  # blocks this loop, so the client cannot have read an event
+                    held.append(lock.held)
+
+    held: list[bool] = []
+    asyncio.run(use())
+    assert held == [False]
+
+
+def test_cancelled_start_stops_the_server() -> None:
+    server = quorate.Server()
+
+    async def cancel_start() -> None:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0), server:
+                pytest.fail("the start was not cancelled")
+
+    asyncio.run(cancel_start())
+    with pytest.raises(quorate.NodeStopped, match="does not run"):
+        server.expire_sessions()

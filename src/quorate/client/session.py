@@ -9,9 +9,10 @@ the session's own keys are watched, and go with the lease.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from math import inf
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from quorate.client.etcd import EtcdClient
 from quorate.client.etcd_errors import ClientClosed, EtcdClientError, NotDone
@@ -25,6 +26,19 @@ CLOCK_MARGIN: Final = 0.05
 RENEWALS_PER_LIFE: Final = 3
 RETRY_DELAY_S: Final = 0.05
 SESSIONS: Final = b"quorate/sessions/"
+_BY_LEASE: Final[WeakValueDictionary[int, Session]] = WeakValueDictionary()
+"""The sessions of this process, for `mark_expired` only.  Servers draw lease IDs at random, so they do not collide."""
+
+
+def mark_expired(leases: Iterable[int]) -> None:
+    """Make `is_live` false at once for the sessions of this process that use these expired leases.  Thread-safe.
+
+    `Server.expire_sessions` calls this so that tests are deterministic.  It cannot wait for the clients' watches,
+    because its caller may be blocking a client's event loop.  The watches still end the sessions and run the callbacks.
+    """
+    for lease in leases:
+        if (session := _BY_LEASE.get(lease)) is not None:
+            session.is_expired = True
 
 
 class Session:
@@ -38,6 +52,9 @@ class Session:
         """Time to live after the last keep-alive that the server has heard, in seconds."""
         self.ended_because = ""
         """Empty until an end is noticed."""
+        self.is_expired = False
+        """Set by `mark_expired`."""
+        _BY_LEASE[lease] = self
         self._lives_until_s = lives_until_s
         self._on_end: dict[Callable[[], object], None] = {}
         self._expiry = self._loop.call_at(lives_until_s, self._expire)
@@ -55,7 +72,7 @@ class Session:
     @property
     def remaining_s(self) -> float:
         """How long it lives if the server is not heard again."""
-        return 0.0 if self.ended_because else max(self._lives_until_s - self._loop.time(), 0.0)
+        return 0.0 if self.ended_because or self.is_expired else max(self._lives_until_s - self._loop.time(), 0.0)
 
     def on_end(self, callback: Callable[[], object]) -> Callable[[], None]:
         """`callback` is called once, when the session ends; at once if it has.  Returns how to take that back."""

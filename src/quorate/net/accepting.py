@@ -46,11 +46,18 @@ async def listen(
     """
     crowd = _Crowd(make)
     loop = asyncio.get_running_loop()
-    server = await loop.create_server(crowd.arrive, host, port, backlog=backlog, start_serving=start_serving)
+    # With start_serving=True, asyncio yields after it has bound the port, and a cancellation there leaks the socket.
+    server = await loop.create_server(crowd.arrive, host, port, backlog=backlog, start_serving=False)
     crowd.server = server
-    for listening in server.sockets:
-        if hasattr(listening, "fileno"):
-            _look_after_connections(_own(listening), ahead_bytes)
+    try:
+        for listening in server.sockets:
+            if hasattr(listening, "fileno"):
+                _look_after_connections(_own(listening), ahead_bytes)
+        if start_serving:
+            await server.start_serving()
+    except BaseException:
+        server.close()
+        raise
     return server
 
 

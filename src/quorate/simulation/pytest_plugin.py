@@ -47,21 +47,36 @@ def simulate(request: pytest.FixtureRequest) -> Simulate:
 
 
 @pytest.fixture
-def quorate_server() -> Iterator[Server]:
-    """An empty `quorate.Server` in this process, for clients of etcd and of ZooKeeper."""
+def quorate_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+    """An empty `quorate.Server` in this process, for clients of etcd and of ZooKeeper.
+
+    During the test, `quorate.Client()` without an address connects to it.
+    """
     from quorate.testing.server import Server
 
     with Server() as server:
+        _redirect_clients(monkeypatch, server.address)
         yield server
 
 
 @pytest.fixture
-def quorate_cluster() -> Iterator[Cluster]:
-    """Three new node processes that can be killed, started again and cut off from each other."""
+def quorate_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    """Three new node processes that can be killed, started again and cut off from each other.
+
+    During the test, `quorate.Client()` without an address connects to them.
+    """
     from quorate.testing.cluster import Cluster
 
     with Cluster() as cluster:
+        _redirect_clients(monkeypatch, cluster.address)
         yield cluster
+
+
+def _redirect_clients(monkeypatch: pytest.MonkeyPatch, address: str) -> None:
+    from quorate.testing.environment import client_environment
+
+    for name, value in client_environment(address).items():
+        monkeypatch.setenv(name, value)
 
 
 def _seeds(config: pytest.Config) -> list[int] | None:

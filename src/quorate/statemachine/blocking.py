@@ -37,7 +37,7 @@ class BlockingReplicated(Generic[M]):
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
-        """As `Replicated.start`."""
+        """As `Replicated.start`.  Ctrl-C aborts the start and stops the node."""
         if self._thread is not None:
             raise RuntimeError("the node runs already")
         loop = self._loop = new_background_loop()
@@ -46,7 +46,7 @@ class BlockingReplicated(Generic[M]):
         try:
             self._wait(self._node.start())
         except BaseException:
-            self._end()
+            self.stop()
             raise
 
     def stop(self) -> None:

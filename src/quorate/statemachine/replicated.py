@@ -149,6 +149,7 @@ class Replicated(Generic[M]):
         self._door: CallerDoor | None = None
         """None until the node belongs to a cluster."""
         self._failure: BaseException | None = None
+        self._starting: asyncio.Task[None] | None = None
         self._stopping: asyncio.Task[None] | None = None
         self._refreshing: asyncio.Task[None] | None = None
 
@@ -157,11 +158,30 @@ class Replicated(Generic[M]):
     async def start(self) -> None:
         """Start the node, also again after `stop`.  It serves once a quorum of the members runs: see `wait_ready`.
 
-        Raises CannotStart, and StateMachineFailed where the folder holds what the class does not understand.
+        If the call is cancelled, the node releases its ports and its data directory before the cancellation propagates.
+
+        Raises:
+            CannotStart: A port is in use, or the data directory or a certificate cannot be used.
+            StateMachineFailed: The data directory holds data that the class does not understand.
+            NodeStopped: `stop` was called before the node had started.
         """
-        if self._disk is not None:
+        if self._disk is not None or any(task and not task.done() for task in (self._starting, self._stopping)):
             raise RuntimeError("the node runs already")
         self._failure, self._stopping = None, None
+        # In its own task, so that only `_stop` cancels it, once, and its cleanup is never interrupted.
+        starting = self._starting = asyncio.create_task(self._start(), name="quorate-start")
+        try:
+            await asyncio.wait([starting])
+        except asyncio.CancelledError:
+            starting.add_done_callback(lambda task: task.cancelled() or task.exception())
+            await self.stop()
+            raise
+        if starting.cancelled():
+            await self.stop()
+            raise NodeStopped("the node was stopped while it was starting")
+        starting.result()
+
+    async def _start(self) -> None:
         try:
             guards = Guards.post(self._config)
         except OSError as error:
@@ -188,23 +208,29 @@ class Replicated(Generic[M]):
             self._refreshing = asyncio.create_task(guards.keep_fresh(asyncio.Event()), name="quorate-certificates")
 
     async def stop(self) -> None:
-        """Hand leadership over, refuse what waits, and stop.  What is under way is OutcomeUnknown to its callers."""
-        if self._node is None:
+        """Hand leadership over, refuse what waits, and stop.  What is under way is OutcomeUnknown to its callers.
+
+        A `start` that is still in progress is aborted.
+        """
+        if self._node is None and all(task is None or task.done() for task in (self._starting, self._stopping)):
             return
         if self._stopping is None:
-            self._stopping = asyncio.create_task(self._stop(self._node), name="quorate-stop")
+            self._stopping = asyncio.create_task(self._stop(), name="quorate-stop")
         await asyncio.shield(self._stopping)
 
-    async def _stop(self, node: Node) -> None:
+    async def _stop(self) -> None:
         try:
-            await node.stop()
+            if self._starting is not None and self._starting.cancel():
+                await asyncio.wait([self._starting])
+            if self._node is not None:
+                await self._node.stop()
         finally:
             self._forget()
 
     def _fail(self, error: BaseException) -> None:
         if self._stopping is None and self._node is not None:
             self._failure = error
-            self._stopping = asyncio.create_task(self._stop(self._node), name="quorate-stop")
+            self._stopping = asyncio.create_task(self._stop(), name="quorate-stop")
             # Whoever waits for the node hears of why it failed, not of what came of that.
             self._stopping.add_done_callback(lambda stopped: stopped.cancelled() or stopped.exception())
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
+from quorate.client.session import mark_expired
 from quorate.errors import CannotStart, NodeStopped
 from quorate.formats import UnknownFormat
 from quorate.node.addresses import NO_ADDRESS, Address
@@ -77,6 +78,7 @@ class Server:
         self._thread: LoopThread | None = None
         """None while the server does not run."""
         self._node: Node | None = None
+        self._starting: asyncio.Task[Any] | None = None
         self._closing: asyncio.Task[None] | None = None
 
     @property
@@ -124,6 +126,7 @@ class Server:
         """End all leases and all sessions, as if their clients had not been heard from for too long.
 
         Returns once they have ended: their keys and ephemeral znodes are gone, and locks that hung on them are free.
+        For clients in this process, `lock.held` is then false.  Other clients learn of it a moment later.
         """
         if self._thread is None:
             raise NodeStopped("the server does not run")
@@ -139,7 +142,15 @@ class Server:
         self.stop()
 
     async def __aenter__(self) -> Self:
-        await asyncio.to_thread(self.start)
+        starting = asyncio.ensure_future(asyncio.to_thread(self.start))
+        try:
+            await asyncio.shield(starting)
+        except asyncio.CancelledError:
+            # The thread cannot be cancelled, and `__aexit__` will not be called.
+            await asyncio.wait([starting])
+            if not starting.cancelled() and starting.exception() is None:
+                await asyncio.to_thread(self.stop)
+            raise
         return self
 
     async def __aexit__(
@@ -150,6 +161,7 @@ class Server:
     # --- in the server's thread --------------------------------------------------------------
 
     async def _start(self) -> None:
+        self._starting = asyncio.current_task()
         try:
             if self._folder is not None:
                 self._disk = RealDisk(self._folder)
@@ -195,12 +207,14 @@ class Server:
         for group in node.groups():
             door = group.door
             if isinstance(door, EtcdDoor | ZooKeeperDoor):
-                ending = {*_alive(group.store)}
+                expired = ending = {*_alive(group.store)}
                 # Again and again, since a session that its client takes up meanwhile has all its time before it.
                 while ending := ending & _alive(group.store):
                     _check(node)
                     door.expire(ending)
                     await asyncio.sleep(LOOK_AGAIN_S)
+                if isinstance(door, EtcdDoor):
+                    mark_expired(expired)
 
     def _close(self, node: Node) -> asyncio.Task[None]:
         if self._closing is None:
@@ -208,6 +222,8 @@ class Server:
         return self._closing
 
     async def _stop(self) -> None:
+        if self._starting is not None and self._starting.cancel():  # Ctrl-C has interrupted `start`
+            await asyncio.wait([self._starting])
         node, self._node = self._node, None
         try:
             if node is not None:

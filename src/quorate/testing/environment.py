@@ -1,0 +1,21 @@
+"""Environment variables that keep a test's clients away from real clusters."""
+
+from __future__ import annotations
+
+
+def client_environment(address: str) -> dict[str, str]:
+    """Return the variables under which `quorate.Client()` connects to `address` and to nothing else."""
+    return {
+        "QUORATE_URL": address,
+        # The test servers do not use TLS.  An empty variable counts as unset.
+        "QUORATE_CA": "",
+        "QUORATE_CERT": "",
+        "QUORATE_KEY": "",
+        # Without this variable, `quorate.Objects()` would use localhost:8000, which may be a real cluster too.
+        "QUORATE_OBJECTS": invalid_address("this test's server has no objects; pass an address to Objects()"),
+    }
+
+
+def invalid_address(reason: str) -> str:
+    """Return an address that makes clients raise a ValueError which shows `reason`."""
+    return f"disabled://{reason}"
