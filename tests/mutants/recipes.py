@@ -40,8 +40,8 @@ MUTANTS: Final = (
         "`held` goes by the clock: in a loop that stood still it is true until the timer has run",
         Change(
             _SESSION,
-            "return 0.0 if self.ended_because or self.is_expired else max(self._lives_until_s - self._loop.time(), 0.0)",
-            "return 0.0 if self.ended_because or self.is_expired else self.ttl_s",
+            "0.0 if self.ended_because or self.is_expired else max(self._lives_until_s - self._loop.time(), 0.0)",
+            "0.0 if self.ended_because or self.is_expired else self.ttl_s",
         ),
     ),
     _recipe(

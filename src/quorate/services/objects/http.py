@@ -237,7 +237,7 @@ class HttpFront:
 
     def _refusal_without_leader(self, request: Request) -> Answer | None:
         """Return a 503 response if the caller would rather try another node than wait here for a leader."""
-        if self._engine.has_leader() or request.headers.get("quorate-require-leader") != "true":
+        if request.headers.get("quorate-require-leader") != "true" or self._engine.has_leader():
             return None
         return _answer_of(unavailable("this node has no leader"))
 
