@@ -36,6 +36,14 @@ def check(what: str, found: int, *known: int) -> None:
         )
 
 
+def undecodable(what: str, why: object) -> UnknownFormat:
+    """Return the error for data that has valid checksums but does not decode."""
+    return UnknownFormat(
+        f"{what} has valid checksums, but Quorate {__version__} cannot decode it ({why}). It was probably written by "
+        "another release. Nothing was changed: use the release that wrote it (docs/upgrades.md)"
+    )
+
+
 def check_item(what: str, data: bytes, place: int, *known: int) -> None:
     """`check` the number at a place of a MessagePack array, whatever else the array holds in another format.
 

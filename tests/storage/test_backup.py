@@ -161,19 +161,22 @@ GROUP = BackupGroup(1, "zookeeper", 41, 3, 5)
     ("frames", "reason"),
     [
         ([(4, [1, 0, 60])], "the end counts other contents"),
-        ([(4, [])], "not what should stand here"),
         ([(1, HEADER)], "neither a snapshot nor the end"),
-        ([(9, b"")], "neither a snapshot nor the end"),
         ([(3, b"12345")], "neither a snapshot nor the end"),
         ([(2, GROUP), (4, [1, 5, 99])], "group 1 is not whole"),
         ([(2, GROUP), (3, b"1234")], "group 1 is not whole"),
         ([(2, GROUP), (3, b"12345"), (2, GROUP)], "a second snapshot of group 1"),
-        ([(2, ["1", "zookeeper", 41, 3, 5])], "not what should stand here"),
     ],
 )
 def test_frames_that_make_no_backup_are_refused(frames: list[tuple[int, object]], reason: str, tmp_path: Path) -> None:
     with pytest.raises(CorruptBackup, match=reason):
         inspect(saved(tmp_path, Forger().of(*frames)))
+
+
+@pytest.mark.parametrize("frame", [(4, []), (9, b""), (2, ["1", "zookeeper", 41, 3, 5])])
+def test_intact_frame_that_does_not_decode_is_not_corruption(frame: tuple[int, object], tmp_path: Path) -> None:
+    with pytest.raises(UnknownFormat, match="has valid checksums"):
+        inspect(saved(tmp_path, Forger().of(frame)))
 
 
 def test_a_service_name_that_leads_elsewhere_is_refused(tmp_path: Path) -> None:

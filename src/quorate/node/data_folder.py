@@ -9,12 +9,13 @@ from dataclasses import dataclass
 
 from quorate.consensus.records import Recovered
 from quorate.node.config import SERVICE_GROUPS, NodeConfig
+from quorate.node.decoding import decoding
 from quorate.node.protocols import protocol_text, protocols_in, protocols_of, why_members_stay
 from quorate.node.recovery import CLUSTER_GROUP, apply_entries
 from quorate.node.snapshotting import DamagedData
 from quorate.services.cluster.store import ClusterStore
 from quorate.storage.disk import Disk
-from quorate.storage.identity import Identity, IdentityMismatch
+from quorate.storage.identity import FILE_NAME, Identity, IdentityMismatch
 from quorate.storage.log import Log
 from quorate.storage.log_recovery import TornTail
 from quorate.storage.set_aside import set_aside_at_next_start, was_set_aside
@@ -128,7 +129,8 @@ def _protocols_for(identity: Identity | None, wanted: str | None, services: Iter
     chosen = protocols_of(wanted, services)
     if identity is None or not identity.cluster_id:
         return chosen
-    made_with = protocols_in(identity.protocol, chosen)
+    with decoding(FILE_NAME):
+        made_with = protocols_in(identity.protocol, chosen)
     if wanted is not None and any(chosen[service] != name for service, name in made_with.items()):
         raise IdentityMismatch(
             f"the cluster of this data folder was made with the protocol {identity.protocol}, these settings say "

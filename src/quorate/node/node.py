@@ -39,6 +39,7 @@ from quorate.node.admin import AdminListener, AdminPages, Kept, observing_pages
 from quorate.node.config import NodeConfig, protections, settings_of
 from quorate.node.console import Console
 from quorate.node.data_folder import OpenFolder, give_up, open_folder
+from quorate.node.decoding import check_log
 from quorate.node.door_requests import DoorRequests
 from quorate.node.driver import Driver
 from quorate.node.environment import Environment
@@ -283,7 +284,7 @@ class Node:
     # --- life --------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Load, join the cluster, serve.  Raises OSError (an address is taken), DamagedData, CorruptSnapshot.
+        """Load, join the cluster, serve.  Raises OSError, UnknownFormat, DamagedData, CorruptSnapshot.
 
         Where this node belongs to no cluster yet, it serves as soon as it does.
         """
@@ -318,7 +319,7 @@ class Node:
         for hosted in self._hosted:
             store = hosted.service.create_store()
             recovered = self._folder.recovered.get(hosted.group_id, Recovered())
-            self._protocols[hosted.group_id].generation_of(recovered.state)
+            check_log(hosted.service.name, recovered, self._protocols[hosted.group_id], store)
             position = recovered.compacted.position
             snapshot = await self.snapshotter.restore(hosted.group_id, store, position) if position else None
             loaded.append((hosted, recovered, store, snapshot))

@@ -11,7 +11,6 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 
-from quorate.consensus.records import InvalidState
 from quorate.formats import UnknownFormat
 from quorate.node.config import NodeConfig
 from quorate.node.node import Node
@@ -25,7 +24,8 @@ from quorate.storage.snapshots import CorruptSnapshot
 
 _log = logging.getLogger(__name__)
 
-DAMAGED = (CorruptLog, CorruptSnapshot, DamagedData, DamagedIdentity, InvalidState)
+DAMAGED = (CorruptLog, CorruptSnapshot, DamagedData, DamagedIdentity)
+"""Errors for data that is missing or fails a checksum. Intact data that does not decode raises UnknownFormat."""
 
 
 async def start_node(config: NodeConfig, disk: Disk, make: Callable[[NodeConfig], Node]) -> Node:

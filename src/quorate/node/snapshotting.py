@@ -17,6 +17,7 @@ from quorate.consensus.replica import Compacted, SendSnapshot, SnapshotArrived, 
 from quorate.net.handshake import Handshake, HandshakeRefused
 from quorate.net.links import Links
 from quorate.net.transfer import DoubtfulSnapshot, Offer, TransferFailed, send_snapshot
+from quorate.node.decoding import decoding
 from quorate.node.group import ReplicatedGroup
 from quorate.node.metrics import Metrics
 from quorate.node.ports import GroupHost
@@ -271,11 +272,9 @@ class Snapshotter:
         Newer ones, which the log does not know yet, are as if never taken.
         """
         info = self._find(group_id, position)
-        try:
+        with decoding(info.path):
             header, loader = await self._feed(store, info)
             loader.finish()
-        except ValueError as error:
-            raise DamagedData(f"{info.path} cannot be loaded, though its checksums are right: {error}") from error
         return info, header
 
     def install(self, group_id: int, position: int) -> None:
@@ -299,10 +298,12 @@ class Snapshotter:
         await self._abandon()
         while True:
             info = self._find(group.group_id, self._wanted[group.group_id])
-            header, loader = await self._feed(group.store, info)
+            with decoding(info.path):
+                header, loader = await self._feed(group.store, info)
             if self._wanted[group.group_id] == info.position:
                 break
-        loader.finish()
+        with decoding(info.path):
+            loader.finish()
         group.restored(info, header)
         self._replaced(info)
         self._clean_up(group.group_id, info.position)

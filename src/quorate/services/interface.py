@@ -54,6 +54,14 @@ class Store(Protocol):
         """
         ...
 
+    def check_commands(self, commands: Sequence[bytes]) -> None:
+        """Raise ValueError if a command from the log is not one that this release writes. Changes nothing.
+
+        A node calls this when it starts, because `apply` would skip such a command and lose an acknowledged write.
+        Bytes that a client supplied are not checked: a malformed request must never keep a node from starting.
+        """
+        ...
+
     def snapshot(self) -> SnapshotSlices:
         """The state as of this call, in slices, exact whatever is applied between two of them.
 

@@ -19,7 +19,6 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Protocol
 
-from quorate.consensus.records import InvalidState
 from quorate.node.roster import RemovedFromCluster
 from quorate.node.snapshotting import DamagedData
 from quorate.simulation.cluster import SimulatedCluster, client_host, host_of
@@ -38,7 +37,7 @@ from quorate.storage.snapshots import CorruptSnapshot
 RESTART_S = (0.25, 2.0)
 """How long the supervisor waits before it starts a node again."""
 
-REFUSES_DAMAGE = (CorruptLog, CorruptSnapshot, DamagedData, DamagedIdentity, InvalidState)
+REFUSES_DAMAGE = (CorruptLog, CorruptSnapshot, DamagedData, DamagedIdentity)
 """How a node says that it does not go on with its data.  Never does it take damage for another release's format."""
 
 OPERATOR_LOOKS_S = 0.25

@@ -215,6 +215,9 @@ class Store(Generic[M]):
             results.append((self._problem() if self._to_check_bytes > 0 else None) or result)
         return results
 
+    def check_commands(self, commands: Sequence[bytes]) -> None:
+        """Do nothing: `apply` never skips a command that does not fit the class. It stops the node instead."""
+
     def _problem(self) -> Failed | None:
         """What the command that was just carried out is told if it spoilt the state."""
         was_spoilt, self._is_spoilt = self._is_spoilt, False

@@ -265,6 +265,8 @@ class _BackupFile:
             self._first_chunks[group.group] = self._offset
             self._verify_chunks(group)
             kind, body = self._next_frame()
+        if kind not in (_HEADER, _CHUNK, _END):
+            raise formats.undecodable(str(self._path), f"unknown frame kind {kind} at offset {self._frame_offset}")
         if kind != _END:
             raise self._corrupt(self._frame_offset, "neither a snapshot nor the end follows here")
         expected = _End(len(groups), sum(group.size_bytes for group in groups.values()), self._frame_offset)
@@ -351,7 +353,7 @@ class _BackupFile:
         try:
             return msgspec.msgpack.decode(body, type=of)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise self._corrupt(self._frame_offset, f"not what should stand here: {error}") from error
+            raise formats.undecodable(f"the frame at offset {self._frame_offset} of {self._path}", error) from error
 
     def _corrupt(self, offset: int, reason: str) -> CorruptBackup:
         return CorruptBackup(str(self._path), offset, reason)

@@ -330,9 +330,12 @@ def _decode(data: bytes) -> _Content:
     """Raises UnknownFormat, DamagedIdentity."""
     try:
         whole = checked(data, "identity")
+    except ValueError as error:
+        raise DamagedIdentity(f"{FILE_NAME} is damaged: {error}") from error
+    try:
         version = msgspec.json.decode(whole, type=_Version).format
         formats.check(FILE_NAME, version, FORMAT_WITHOUT_PROTOCOL, *range(formats.OLDEST, formats.NEWEST + 1))
         content = msgspec.json.decode(whole, type=_Content)
     except (msgspec.DecodeError, ValueError) as error:
-        raise DamagedIdentity(f"{FILE_NAME} is damaged: {error}") from error
+        raise formats.undecodable(FILE_NAME, error) from error
     return content if version >= formats.OLDEST else msgspec.structs.replace(content, format=formats.OLDEST)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import TypeAlias
 
+from quorate import formats
 from quorate.consensus.records import CompactedThrough, SaveEntry, SaveState, TruncateFrom
 from quorate.storage.disk import Disk
 from quorate.storage.log_blocks import (
@@ -130,7 +131,7 @@ def _inspect_block(path: str, block: Block) -> Iterator[Inspected]:
         for offset, group, record in decode_records(block):
             yield InspectedRecord(path, offset, group, *_describe(record))
     except ValueError as error:
-        yield Damage(path, block.offset, str(error))
+        raise formats.undecodable(f"the block at offset {block.offset} of {path}", error) from error
 
 
 def _describe(record: LogRecord) -> tuple[str, int, int, int]:

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from quorate import formats
 from quorate.consensus.records import CompactedThrough, Entry, Record, Recovered, SaveEntry, TruncateFrom
 from quorate.storage.disk import Disk
 from quorate.storage.log_blocks import (
@@ -218,7 +219,7 @@ def _records(path: str, block: Block) -> Iterator[tuple[int, int, LogRecord]]:
             raise ValueError(f"block of unknown kind {block.kind}")
         yield from decode_records(block)
     except ValueError as error:
-        raise CorruptLog(path, block.offset, str(error)) from error
+        raise formats.undecodable(f"the block at offset {block.offset} of {path}", error) from error
 
 
 class _Replay:

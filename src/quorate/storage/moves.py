@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 from google_crc32c import value
 
-from quorate.formats import UnknownFormat
+from quorate import formats
 from quorate.storage.disk import Disk, File
 
 UNFINISHED: Final = "unfinished.json"
@@ -56,9 +56,7 @@ def unfinished_moves(disk: Disk) -> Moves | None:
     try:
         return msgspec.json.decode(content, type=Moves)
     except msgspec.DecodeError as error:
-        raise UnknownFormat(
-            f"{UNFINISHED} was written by another release of Quorate ({error}). Nothing was changed: use that again"
-        ) from error
+        raise formats.undecodable(UNFINISHED, error) from error
 
 
 def begin(disk: Disk, moves: Moves) -> None:

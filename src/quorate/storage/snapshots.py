@@ -322,7 +322,7 @@ def read_slices(file: Readable, info: SnapshotInfo, path: str) -> Iterator[bytes
         head = reader.take(_FRAME.size)
         length, kind = _FRAME.unpack(head)
         stated_crc = reader.take(_CRC.size)
-        if kind not in (_SLICE, _END) or length > _MAX_SLICE_BYTES:
+        if length > _MAX_SLICE_BYTES:
             raise CorruptSnapshot(path, start, "no frame begins here")
         if reader.offset + length > info.size_bytes:
             raise CorruptSnapshot(path, start, f"a frame of {length} bytes goes beyond the end of the file")
@@ -332,12 +332,13 @@ def read_slices(file: Readable, info: SnapshotInfo, path: str) -> Iterator[bytes
             raise CorruptSnapshot(path, start, "the frame's checksum is wrong")
         if kind == _END:
             break
+        if kind != _SLICE:
+            raise formats.undecodable(path, f"unknown frame kind {kind} at offset {start}")
         slice_count += 1
         slice_bytes += length
         yield body
     if body != _END_BODY.pack(slice_count, slice_bytes):
-        raise CorruptSnapshot(
-            path, start, f"{slice_count} slices of {slice_bytes} bytes precede an end frame of others"
-        )
+        # The checksums are chained, so no frame is missing: the writer used another layout.
+        raise formats.undecodable(path, f"the end frame does not count {slice_count} slices of {slice_bytes} bytes")
     if reader.offset != info.size_bytes:
         raise CorruptSnapshot(path, reader.offset, "the file goes on after its end frame")

@@ -183,6 +183,11 @@ class ClusterStore:
                 outcomes.append(self.execute(command))
         return outcomes
 
+    def check_commands(self, commands: Sequence[bytes]) -> None:
+        """Raise ValueError if a command does not decode."""
+        for data in commands:
+            decode(data)
+
     def execute(self, command: AnyCommand) -> Outcome:
         """Apply one command."""
         before = self.content()

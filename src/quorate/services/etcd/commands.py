@@ -9,6 +9,7 @@ The door has checked each request (`checks`); the store answers with an error wh
 from __future__ import annotations
 
 from struct import Struct
+from types import MappingProxyType
 from typing import Final
 
 PUT: Final = b"p"
@@ -32,6 +33,8 @@ REVOKE_BODY: Final = Struct(">q")
 """id."""
 EXPIRE_BODY: Final = Struct(">qq")
 """id, generation: a lease that was granted anew under the same id is another one."""
+
+FIXED_BODIES: Final = MappingProxyType({GRANT: GRANT_BODY, REVOKE: REVOKE_BODY, EXPIRE: EXPIRE_BODY})
 
 _AS_HEAD: Final = Struct(">cHQ")
 """AS, how long the head is with the user's name behind it, revision of users and roles that the call rests on."""

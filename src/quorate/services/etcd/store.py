@@ -204,6 +204,19 @@ class Store:
             results += self._put_all(puts)
         return results
 
+    def check_commands(self, commands: Sequence[bytes]) -> None:
+        """Raise ValueError if a command has an unknown kind or layout. A protobuf body comes from a client."""
+        for entry in commands:
+            if entry[:1] == command.AS:
+                entry = entry[int.from_bytes(entry[1:3]) :]
+            kind = entry[:1]
+            if kind not in self._handlers:
+                raise ValueError(f"unknown etcd command {kind!r}")
+            if kind == command.ACCOUNTS and not self.accounts.is_known_change(entry[1:2]):
+                raise ValueError(f"unknown etcd auth command {entry[1:2]!r}")
+            if (body := command.FIXED_BODIES.get(kind)) is not None and len(entry) != 1 + body.size:
+                raise ValueError(f"etcd command {kind!r} has {len(entry)} bytes, expected {1 + body.size}")
+
     def _refuse_halted(self, commands: Sequence[bytes]) -> list[Result]:
         """Of each up to the first that may end the alarm."""
         results: list[Result] = []

@@ -148,6 +148,14 @@ class Store:
     def _end_key(self) -> bytes:
         return born_before(self.time_ms + (FAST_MS if self._keeps_many_answers() else DAY_MS))
 
+    def check_commands(self, commands: Sequence[bytes]) -> None:
+        """Raise ValueError if a command does not decode."""
+        try:
+            for data in commands:
+                self._decode(data)
+        except msgspec.MsgspecError as error:
+            raise ValueError(f"not a command of the objects service: {error}") from error
+
     def _raise_horizon(self, horizon_ms: int) -> None:
         if horizon_ms > self.horizon_ms:
             self.horizon_ms = horizon_ms

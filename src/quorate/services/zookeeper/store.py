@@ -141,6 +141,15 @@ class Store:
                     results.append(refusal(ErrorCode.MARSHALLING_ERROR, zxid))
         return results
 
+    def check_commands(self, commands: Sequence[bytes]) -> None:
+        """Raise ValueError if a command has no header or an unknown operation. The body comes from a client."""
+        known = {*self._handlers, *self._long_handlers, Op.CREATE_SESSION, ATTACH, Op.DELETE_CONTAINER}
+        for command in commands:
+            if len(command) < _BODY:
+                raise ValueError(f"a ZooKeeper command has {len(command)} bytes, expected at least {_BODY}")
+            if (op := _unpack_header(command)[2]) not in known:
+                raise ValueError(f"unknown ZooKeeper operation {op}")
+
     def _apply_other(self, command: bytes, session_id: int, generation: int, op: int, zxid: int) -> Result | None:
         """What is no simple write of a session.  None where this call has done enough and the next must go on."""
         long_handler = self._long_handlers.get(op)

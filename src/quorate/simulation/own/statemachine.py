@@ -157,6 +157,9 @@ class StateMachineStore:
                 self._renew()
         return results
 
+    def check_commands(self, commands: Sequence[bytes]) -> None:
+        """Do nothing: only the state machine under test can interpret its commands."""
+
     def _renew(self) -> None:
         state = self._state()
         self._machine, self._other = self._other, self._machine

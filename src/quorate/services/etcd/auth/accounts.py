@@ -154,6 +154,10 @@ class Accounts:
 
     # --- changes ---
 
+    def is_known_change(self, kind: bytes) -> bool:
+        """Return whether `apply` supports a change that starts with this byte."""
+        return kind in self._changes
+
     def apply(self, change: bytes) -> EtcdError | None:
         """One byte that says which, and the request.  Raises DecodeError."""
         known = self._changes.get(change[:1])
