@@ -110,7 +110,7 @@ def main() -> None:
                 "--node",
                 "0",
             )
-            run(*command, "--peer", node.peer, "--cluster", quorate.cluster.name)
+            run(*command, "--peer", node.peer, "--cluster", quorate.cluster.name, "--bump-revision", "0")
         most = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss
         print(f"    it took at most {most / 1024:,.0f} MiB", flush=True)
         started = time.monotonic()

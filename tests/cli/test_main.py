@@ -14,6 +14,7 @@ from quorate.cli.main import COMMANDS, main
 
 SUBCOMMANDS = (
     "log inspect",
+    "outbound enable",
     *(f"member {name}" for name in ("list", "add", "promote", "remove", "replace")),
     *(f"leader {name}" for name in ("list", "transfer")),
     *(f"snapshot {name}" for name in ("save", "inspect", "restore")),

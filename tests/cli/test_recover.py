@@ -16,6 +16,7 @@ from quorate.storage.identity import Identity
 from quorate.storage.real_disk import RealDisk
 from quorate.storage.set_aside import set_aside
 from tests.node.survivors import CLUSTER_ID, INCARNATIONS, backup, leave
+from tests.node.test_recovery import zookeeper_state
 
 
 def recover(*arguments: str | Path, answer: str | None = None) -> Result:
@@ -94,6 +95,14 @@ def test_an_interrupted_recovery_is_finished_by_the_same_command(data: Path, mon
 def test_yes_asks_nothing(data: Path) -> None:
     assert recover("--data", data, "--yes").exit_code == 0
     assert identity_of(data).recovered_from == CLUSTER_ID
+
+
+def test_recover_bumps_the_zxid_and_expires_sessions(data: Path) -> None:
+    result = recover("--data", data, "--yes")
+    assert "Revisions were advanced by 1,000,000,000" in result.output
+    with closing(RealDisk(data)) as disk:
+        store = zookeeper_state(disk)
+    assert store.zxid > 1_000_000_002 and not store.sessions
 
 
 def test_the_settings_say_where_the_folder_is(data: Path, tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from quorate.storage.identity import Identity, UnfinishedRecovery
 from quorate.storage.real_disk import RealDisk
 from tests.cli.fake_nodes import http, listener, status_of
 from tests.node.survivors import CLUSTER_ID, backup, leave
+from tests.node.test_recovery import files, zookeeper_state
 
 
 def snapshot(*arguments: str | Path) -> Result:
@@ -263,6 +264,38 @@ def test_restore_of_a_damaged_backup_makes_nothing(tmp_path: Path, content: byte
     assert result.exit_code == 1
     assert "Error: " in result.output and "at offset" in result.output
     assert not (tmp_path / "data").exists()
+
+
+def test_intact_backup_that_does_not_load_is_refused_before_anything_is_written(tmp_path: Path) -> None:
+    file = tmp_path / "lab.quorate"
+    with closing(RealDisk(tmp_path / "served")) as disk:
+        file.write_bytes(backup(disk, znodes=[b"\x93\x01\x02\x03"]))
+    for result in (restore(file, tmp_path / "data"), snapshot("inspect", file)):
+        assert result.exit_code == 1
+        assert f"the snapshot of zookeeper in {file} has valid checksums, but" in result.output
+    assert names(tmp_path) == ["lab.quorate"]
+
+
+@pytest.mark.parametrize(
+    ("options", "zxid"),
+    [((), 1_000_000_003), (("--bump-revision", "50", "--mark-compacted"), 53), (("--bump-revision", "0"), 2)],
+)
+def test_restore_bumps_the_revision(tmp_path: Path, content: bytes, options: tuple[str, ...], zxid: int) -> None:
+    """The backup is at zxid 2. Expiring its one session takes another zxid."""
+    file = tmp_path / "lab.quorate"
+    file.write_bytes(content)
+    snapshots = []
+    for data in (tmp_path / "one", tmp_path / "other"):
+        result = restore(file, data, *options)
+        assert result.exit_code == 0, result.output
+        with closing(RealDisk(data)) as disk:
+            assert zookeeper_state(disk).zxid == zxid
+        snapshots.append(files(data / "snapshots"))
+    assert snapshots[0] == snapshots[1], "every restore of one backup gives the same state"
+
+
+def test_mark_compacted_needs_a_bump(tmp_path: Path) -> None:
+    assert restore(tmp_path / "none", tmp_path / "data", "--bump-revision", "0", "--mark-compacted").exit_code == 2
 
 
 def test_restore_into_a_folder_that_is_not_empty(tmp_path: Path, content: bytes) -> None:

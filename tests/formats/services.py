@@ -25,7 +25,17 @@ from quorate.services.etcd import commands as etcd
 from quorate.services.etcd import etcd_pb2 as pb
 from quorate.services.etcd.auth import accounts
 from quorate.services.etcd.store import Store as EtcdStore
-from quorate.services.objects.commands import Commit, Postpone, Sweep, Task, Told, answer_key, commit_id, object_key
+from quorate.services.objects.commands import (
+    Commit,
+    EnableOutbound,
+    Postpone,
+    Sweep,
+    Task,
+    Told,
+    answer_key,
+    commit_id,
+    object_key,
+)
 from quorate.services.objects.store import Store as ObjectsStore
 from quorate.services.zookeeper import commands as zookeeper
 from quorate.services.zookeeper.protocol import AccessRule, Check, Create, Delete, Op, SetACL, SetData, pack_multi
@@ -220,6 +230,7 @@ def objects_commands(version: int) -> list[bytes]:
         Sweep(0, NOW_MS - 1),
         Commit((), (), ((answer_key("opaque"), success[1]),), (Task(timer, apples), Task(timer, pears))),
         Commit((), deleted=(pears,)),
+        EnableOutbound(),
     ]
     return [msgspec.msgpack.encode(command) for command in commands]
 

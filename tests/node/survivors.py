@@ -16,11 +16,13 @@ from quorate.node.snapshot_header import GroupSlice
 from quorate.node.wire import Batch, Payload, PayloadCodec
 from quorate.services.cluster.commands import Add, AnyCommand, Form, Member, Reached, encode
 from quorate.services.cluster.store import ClusterStore
+from quorate.services.zookeeper.commands import create_session
 from quorate.storage.backup import BackupEncoder, BackupHeader
 from quorate.storage.disk import Disk
 from quorate.storage.identity import Identity
 from quorate.storage.log import Log
 from quorate.storage.snapshots import SnapshotInfo, Snapshots
+from tests.services.zookeeper.store_helpers import Writer
 
 CLUSTER_ID = "c" * 32
 INCARNATIONS = {node: f"{node}" * 32 for node in range(3)}
@@ -48,11 +50,16 @@ def configuration(version: int) -> Configuration:
     return Configuration.make(version, INCARNATIONS)
 
 
+def open_session(session_id: int) -> bytes:
+    """Return a payload with one ZooKeeper command that depends on no other."""
+    return payload(create_session(session_id, 4000, bytes(16), 1))
+
+
 SERVICE_LOG = (
     Entry(1, 1, b""),
-    Entry(2, 1, payload(b"one")),
+    Entry(2, 1, open_session(1)),
     Entry(3, 2, configuration(4).encode()),
-    Entry(4, 2, payload(b"two")),
+    Entry(4, 2, open_session(2)),
 )
 """Group 1 knows of version 4, which group 0 on this node has not heard of yet."""
 
@@ -100,28 +107,35 @@ def leave(
 
 
 async def take_snapshot(
-    disk: Disk, group: int, position: int, generation: int, service: str, content: bytes
+    disk: Disk, group: int, position: int, generation: int, service: str, *slices: bytes
 ) -> SnapshotInfo:
     writer = Snapshots(disk).create(group, position, generation, service)
-    await writer.write(msgspec.msgpack.encode(GroupSlice(1_000, configuration(1).encode())))
-    if service == "cluster":
-        store = ClusterStore.of(content)
-        with closing(store.snapshot()) as slices:
-            for slice_ in slices:
-                await writer.write(slice_)
-    else:
-        await writer.write(content)
+    for slice_ in (msgspec.msgpack.encode(GroupSlice(1_000, configuration(1).encode())), *slices):
+        await writer.write(slice_)
     return await writer.finish()
 
 
-def backup(disk: Disk, *, protocol: str = "raft", groups: Sequence[int] = (1, 0), generation: int = 6) -> bytes:
-    """A backup of a cluster whose members are at version 3, made with snapshots on `disk`."""
+def backup(
+    disk: Disk,
+    *,
+    protocol: str = "raft",
+    groups: Sequence[int] = (1, 0),
+    generation: int = 6,
+    znodes: Sequence[bytes] = (),
+) -> bytes:
+    """A backup of a cluster whose members are at version 3, made with snapshots on `disk`.
+
+    `znodes` replaces the slices of ZooKeeper's snapshot, which by default holds the znode /precious.
+    """
+    writer = Writer()
+    writer.create(b"/precious")
+    znodes = znodes or [*writer.store.snapshot()]
     store = ClusterStore()
     for command in (FORM, ADD, Reached(0, 2), Reached(1, 2)):
         assert store.execute(command).problem is None
     infos = {
         0: asyncio.run(take_snapshot(disk, 0, 30, 5, "cluster", store.content())),
-        1: asyncio.run(take_snapshot(disk, 1, 400, generation, "zookeeper", b"all the data")),
+        1: asyncio.run(take_snapshot(disk, 1, 400, generation, "zookeeper", *znodes)),
     }
     encoder = BackupEncoder()
     pieces = [encoder.begin(BackupHeader(1_700_000_000_000, "0.1.0", "lab", CLUSTER_ID, protocol, store.content()))]

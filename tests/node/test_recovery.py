@@ -13,19 +13,23 @@ from quorate.consensus.membership import NO_CONFIGURATION, Configuration, is_con
 from quorate.consensus.protocols import PROTOCOLS
 from quorate.consensus.records import Entry, SaveEntry, SaveState, TruncateFrom
 from quorate.consensus.replica import Persisted, Replica, ReplicaConfig, Role, Tick
+from quorate.formats import UnknownFormat
+from quorate.node.decoding import load_snapshot
+from quorate.node.process import create_store
 from quorate.node.protocols import protocols_in
-from quorate.node.recovery import CannotRecover, NewNode, Recovery, examine, recover, restore_backup
+from quorate.node.recovery import CannotRecover, NewNode, Recovery, examine, examine_backup, recover, restore_backup
 from quorate.node.wire import PayloadCodec
 from quorate.services.cluster.store import ClusterStore
+from quorate.services.zookeeper.store import Store
 from quorate.storage.backup import FolderNotEmpty
 from quorate.storage.identity import Identity
 from quorate.storage.log import Log
 from quorate.storage.log_errors import CorruptLog
 from quorate.storage.real_disk import RealDisk
 from quorate.storage.snapshots import Snapshots
-from tests.node.survivors import ADD, CLUSTER_ID, INCARNATIONS, SERVICE_LOG, backup, leave, payload
+from tests.node.survivors import ADD, CLUSTER_ID, INCARNATIONS, SERVICE_LOG, backup, leave, open_session
 
-NEW = NewNode("e" * 32, "f" * 32)
+NEW = NewNode("e" * 32, "f" * 32, revision_bump=0)
 
 
 @pytest.fixture
@@ -35,6 +39,17 @@ def disk(tmp_path: Path) -> RealDisk:
 
 def files(folder: Path) -> dict[str, bytes]:
     return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def recover_survivor(disk: RealDisk, new: NewNode) -> Recovery:
+    return asyncio.run(recover(disk, examine(disk, create_store), new, "test"))
+
+
+def zookeeper_state(disk: RealDisk) -> Store:
+    store, snapshots = Store(), Snapshots(disk)
+    (info,) = snapshots.all(1)
+    load_snapshot(info.path, snapshots.open(info), store)
+    return store
 
 
 class Restarted:
@@ -85,7 +100,7 @@ class Restarted:
 
 def test_what_is_found(disk: RealDisk) -> None:
     leave(disk)
-    found = examine(disk)
+    found = examine(disk, create_store)
     assert (found.cluster, found.cluster_id, found.node) == ("lab", CLUSTER_ID, 1)
     assert found.groups[1].last_position == 4
     assert (found.groups[1].generation, found.groups[1].state_generation) == (2, 3)
@@ -101,7 +116,7 @@ def test_what_is_found(disk: RealDisk) -> None:
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_a_lone_node_goes_on_with_everything_that_was_there(disk: RealDisk, protocol: str) -> None:
     leave(disk, protocol=protocol)
-    recovery = recover(disk, examine(disk), NEW, "test")
+    recovery = recover_survivor(disk, NEW)
     assert recovery == Recovery(
         "lab", NEW.cluster_id, 1, "10.0.0.2:3181", protocol, ("zookeeper",), "before-recovery-1"
     )
@@ -109,8 +124,7 @@ def test_a_lone_node_goes_on_with_everything_that_was_there(disk: RealDisk, prot
     assert (node.identity.cluster_id, node.identity.incarnation) == (NEW.cluster_id, NEW.incarnation)
     assert (node.identity.recovered_from, node.identity.protocol) == (CLUSTER_ID, protocol)
     assert not node.identity.formation
-    # Everything, and then what makes this node the only voter.
-    assert [entry.payload for entry in node.committed[1][:4]] == [entry.payload for entry in SERVICE_LOG]
+    assert [*zookeeper_state(disk).sessions] == [1, 2]
     for replica in node.replicas.values():
         assert replica.configuration() == Configuration.make(5, {1: NEW.incarnation})
         assert replica.settled_version() == 5
@@ -130,52 +144,49 @@ FIRST, SECOND = ROUND, 2 * ROUND + 2
 """Ballots of node 0 and of node 2."""
 WITH_HOLES = (
     Entry(1, FIRST, b""),
-    Entry(2, FIRST, payload(b"one")),
-    Entry(4, FIRST, payload(b"three")),
+    Entry(2, FIRST, open_session(1)),
+    Entry(4, FIRST, open_session(3)),
     Entry(7, SECOND, b""),
-    Entry(8, SECOND, payload(b"four")),
+    Entry(8, SECOND, open_session(4)),
 )
 """3 came to other members only; so did 5 and 6, with which node 2 filled what it had found to be open."""
 
 
 def test_a_survivor_of_paxos_has_holes_and_what_came_behind_them_from_the_same_leader_is_void(disk: RealDisk) -> None:
     leave(disk, protocol="paxos", service_log=WITH_HOLES)
-    found = examine(disk)
+    found = examine(disk, create_store)
     assert (found.groups[1].holes, found.groups[1].last_position) == ((3, 5, 6), 8)
     assert [doubt for doubt in found.doubts() if "3 of the entries before the last never came to this node" in doubt]
-    recover(disk, found, NEW, "test")
-    committed = Restarted(disk).committed[1]
-    assert [entry.position for entry in committed[:9]] == [*range(1, 10)]
-    written = {entry.position: entry.payload for entry in committed[:8] if entry.payload}
-    assert written == {2: payload(b"one"), 8: payload(b"four")}
+    recover_survivor(disk, NEW)
+    assert Restarted(disk).committed[1][0].position == 9
+    assert [*zookeeper_state(disk).sessions] == [1, 4]
 
 
 def test_a_new_cluster_of_one_decides_by_majorities_whatever_the_old_ones_quorums_were(disk: RealDisk) -> None:
     leave(disk, protocol="cluster=raft,zookeeper=paxos:3+1")
-    assert recover(disk, examine(disk), NEW, "test").protocol == "cluster=raft,zookeeper=paxos"
-    node = Restarted(disk)
-    assert [entry.payload for entry in node.committed[1][:4]] == [entry.payload for entry in SERVICE_LOG]
+    assert recover_survivor(disk, NEW).protocol == "cluster=raft,zookeeper=paxos"
+    assert Restarted(disk).replicas[1].status().role is Role.LEADER
 
 
 def test_a_log_of_raft_has_no_holes(disk: RealDisk) -> None:
     leave(disk, service_log=(SERVICE_LOG[0], SERVICE_LOG[2]))
     with pytest.raises(CannotRecover, match="the log of group 1 has no entry at position 2"):
-        examine(disk)
+        examine(disk, create_store)
 
 
 def test_a_survivor_whose_members_lie_in_a_snapshot(disk: RealDisk) -> None:
     leave(disk, snapshot_at=2)
-    found = examine(disk)
+    found = examine(disk, create_store)
     assert (found.groups[0].snapshot_position, found.groups[0].last_position) == (2, 3)
     assert found.members.version == 2
-    recover(disk, found, NEW, "test")
+    recover_survivor(disk, NEW)
     node = Restarted(disk)
     assert (node.store.cluster_id, list(node.store.members)) == (NEW.cluster_id, [1])
 
 
 def test_generations_never_go_back_in_the_log(disk: RealDisk) -> None:
     leave(disk)
-    recover(disk, examine(disk), NEW, "test")
+    recover_survivor(disk, NEW)
     for entries in Restarted(disk).committed.values():
         generations = [entry.generation for entry in entries]
         assert generations == sorted(generations)
@@ -184,7 +195,7 @@ def test_generations_never_go_back_in_the_log(disk: RealDisk) -> None:
 def test_another_address(disk: RealDisk) -> None:
     leave(disk)
     new = NewNode("e" * 32, "f" * 32, 1, "127.0.0.1:9", "rehearsal")
-    recovery = recover(disk, examine(disk), new, "test")
+    recovery = recover_survivor(disk, new)
     assert (recovery.cluster, recovery.peer) == ("rehearsal", "127.0.0.1:9")
     node = Restarted(disk)
     assert node.identity.cluster == "rehearsal"
@@ -195,7 +206,7 @@ def test_another_nodes_folder_is_refused(disk: RealDisk, tmp_path: Path) -> None
     leave(disk)
     before = files(tmp_path)
     with pytest.raises(CannotRecover, match="that of node 1, not of node 2"):
-        recover(disk, examine(disk), NewNode("e" * 32, "f" * 32, 2), "test")
+        recover_survivor(disk, NewNode("e" * 32, "f" * 32, 2))
     assert files(tmp_path) == before
 
 
@@ -204,21 +215,21 @@ def test_a_node_that_did_not_vote_is_doubtful(disk: RealDisk) -> None:
     log, _ = Log.open(disk)
     log.append(1, [SaveEntry(Entry(5, 3, Configuration.make(5, {0: INCARNATIONS[0]}, {1: "9" * 32}).encode()))])
     log.close()
-    assert [doubt for doubt in examine(disk).doubts() if "group 1: node 1 did not vote" in doubt]
+    assert [doubt for doubt in examine(disk, create_store).doubts() if "group 1: node 1 did not vote" in doubt]
 
 
 def test_folders_of_which_nothing_can_be_made(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path / "empty")
     with pytest.raises(CannotRecover, match=r"no identity\.json"):
-        examine(disk)
+        examine(disk, create_store)
     disk = RealDisk(tmp_path / "forming")
     Identity.create(disk, "lab", 1, INCARNATIONS[1], "raft")
     with pytest.raises(CannotRecover, match="did not belong to any cluster yet"):
-        examine(disk)
+        examine(disk, create_store)
     disk = RealDisk(tmp_path / "without a log")
     Identity.create(disk, "lab", 1, INCARNATIONS[1], "raft", cluster_id=CLUSTER_ID)
     with pytest.raises(CannotRecover, match="the log is gone"):
-        examine(disk)
+        examine(disk, create_store)
 
 
 def test_a_hole_in_the_log_is_refused(disk: RealDisk) -> None:
@@ -227,7 +238,7 @@ def test_a_hole_in_the_log_is_refused(disk: RealDisk) -> None:
     log.append(1, [TruncateFrom(4), SaveEntry(Entry(6, 2, b""))])
     log.close()
     with pytest.raises(CannotRecover, match="the log of group 1 has no entry at position 4"):
-        examine(disk)
+        examine(disk, create_store)
 
 
 def test_a_missing_snapshot_is_refused(disk: RealDisk, tmp_path: Path) -> None:
@@ -235,7 +246,7 @@ def test_a_missing_snapshot_is_refused(disk: RealDisk, tmp_path: Path) -> None:
     for path in (tmp_path / "data" / "snapshots").iterdir():
         path.unlink()
     with pytest.raises(CannotRecover, match="begins after position 2, whose snapshot is missing"):
-        examine(disk)
+        examine(disk, create_store)
 
 
 def test_a_state_of_another_protocol_is_refused(disk: RealDisk) -> None:
@@ -243,8 +254,8 @@ def test_a_state_of_another_protocol_is_refused(disk: RealDisk) -> None:
     log, _ = Log.open(disk)
     log.append(1, [SaveState(b"?")])
     log.close()
-    with pytest.raises(CannotRecover, match="group 1: Raft hard state"):
-        examine(disk)
+    with pytest.raises(UnknownFormat, match=r"hard state of group 1 .*Raft hard state"):
+        examine(disk, create_store)
 
 
 def test_a_damaged_log_is_refused(disk: RealDisk, tmp_path: Path) -> None:
@@ -255,7 +266,7 @@ def test_a_damaged_log_is_refused(disk: RealDisk, tmp_path: Path) -> None:
     segment.write_bytes(content)
     before = files(tmp_path)
     with pytest.raises(CorruptLog):
-        examine(disk)
+        examine(disk, create_store)
     assert files(tmp_path) == before
 
 
@@ -274,7 +285,8 @@ def save(tmp_path: Path, **about: Any) -> Path:
 
 
 def restore(disk: RealDisk, path: Path) -> Recovery:
-    return asyncio.run(restore_backup(disk, path, NewNode("e" * 32, "f" * 32, 7, "127.0.0.1:9")))
+    new = NewNode("e" * 32, "f" * 32, 7, "127.0.0.1:9", revision_bump=1000)
+    return asyncio.run(restore_backup(disk, path, examine_backup(path, create_store), new))
 
 
 @pytest.mark.parametrize(("protocol", "generation"), [*((name, 6) for name in PROTOCOLS), ("paxos", 0)])
@@ -289,10 +301,11 @@ def test_a_backup_becomes_a_cluster_of_one(disk: RealDisk, tmp_path: Path, proto
     assert node.store.why_removed(INCARNATIONS[0])
     # The snapshot is where the log says, and what comes after it is of no earlier generation.
     (info,) = Snapshots(disk).all(1)
-    assert (info.position, [*Snapshots(disk).open(info)][1]) == (400, b"all the data")
+    assert info.position == 1400, "session tokens are positions, so those are advanced too"
+    assert zookeeper_state(disk).tree.get(b"/precious") is not None
     assert [(entry.position, entry.generation > generation) for entry in node.committed[1]] == [
-        (401, True),
-        (402, True),
+        (1401, True),
+        (1402, True),
     ]
 
 

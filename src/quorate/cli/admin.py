@@ -101,6 +101,8 @@ class GroupStatus(msgspec.Struct, frozen=True):
     """Not empty while one set of voters takes over from the other: both must decide."""
     differing: tuple[int, ...] = ()
     """Voters that hold other data than most do; all of them in a tie."""
+    store: Mapping[str, Any] = {}
+    """Counts that describe the service's state."""
     door: Mapping[str, Any] = {}
     """What the service tells of its clients there."""
     open: bool = True

@@ -135,6 +135,12 @@ class ClusterView:
             for service, nodes in in_doubt.items()
         ]
 
+    def paused_outbound_requests(self) -> int | None:
+        """Return the number of pending outbound requests if a restore has paused them, otherwise None."""
+        groups = [group for status in self.statuses() for group in status.groups if "outbound_paused" in group.store]
+        newest = max(groups, key=lambda group: group.applied_position, default=None)
+        return int(newest.store["outbound_requests"]) if newest and newest.store["outbound_paused"] else None
+
     def other_code(self) -> list[str]:
         """Nodes that serve objects with other classes than the leader does, for people: a sentence each."""
         groups = {status.node: group for status in self.statuses() for group in status.groups if "code" in group.door}

@@ -30,6 +30,7 @@ SECTIONS = MappingProxyType(
             "leader",
             "snapshot",
             "recover",
+            "outbound",
             "log",
             "certs",
             "compile",

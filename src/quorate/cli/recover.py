@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -13,14 +14,15 @@ from quorate.cli.cluster_view import CLUSTER_GROUP
 from quorate.cli.config_template import read_template
 from quorate.cli.errors import CommandError
 from quorate.cli.member import NODE, peer_address
-from quorate.cli.snapshot import as_text, finished, new_node, restored, verified, what_next
+from quorate.cli.revision_bump import describe_bump, revision_bump_options
+from quorate.cli.snapshot import as_text, finished, load_backup, new_node, restored, what_next
 from quorate.cli.tables import render_table
 from quorate.node.addresses import Address
 from quorate.node.config import SERVICE_GROUPS, NodeConfig
 from quorate.storage.system import left_to_owner
 
 if TYPE_CHECKING:
-    from quorate.node.recovery import Found
+    from quorate.node.recovery import Found, NewNode
     from quorate.storage.real_disk import RealDisk
 
 EPILOG = """\b
@@ -64,8 +66,15 @@ Only where so many voters are lost for good that the rest cannot decide any more
     help="Take the data from a backup; DIR must be empty then.",
 )
 @click.option("--yes", is_flag=True, help="Do not ask.")
+@revision_bump_options
 def recover(
-    data: Path | None, file: Path | None, node_id: int | None, peer: Address | None, backup: Path | None, yes: bool
+    data: Path | None,
+    file: Path | None,
+    node_id: int | None,
+    peer: Address | None,
+    backup: Path | None,
+    yes: bool,
+    revision_bump: int,
 ) -> None:
     """Make a new cluster of one node out of what is left of one that lost its quorum.
 
@@ -77,43 +86,43 @@ def recover(
         data, node_id, peer = data or template.data, template.node, peer or template.members[template.node]
     if data is None:
         raise click.UsageError("name the survivor's folder with --data DIR, or its settings with --config FILE")
+    new = new_node(node_id, peer, revision_bump)
     if backup is not None:
-        _from_backup(backup, data, node_id, peer, yes, template)
+        _from_backup(backup, data, new, yes, template)
     else:
-        _from_folder(data, node_id, peer, yes, template)
+        _from_folder(data, new, yes, template)
 
 
-def _from_backup(
-    backup: Path, data: Path, node: int | None, peer: Address | None, yes: bool, template: NodeConfig | None
-) -> None:
-    if node is None or peer is None:
+def _from_backup(backup: Path, data: Path, new: NewNode, yes: bool, template: NodeConfig | None) -> None:
+    if new.node is None or new.peer is None:
         raise click.UsageError("a backup is nobody's: say who its node is to be with --node ID --peer HOST:PORT")
-    info = verified(backup)
+    info, found = load_backup(backup)
     click.echo(f"{as_text(info)}\n\n{consequence('that were made after this backup')}\n")
     if not yes:
         click.confirm(f"Make a new cluster out of {backup}?", abort=True)
-    click.echo(restored(backup, data, node, peer, None, template=template))
+    click.echo(restored(backup, data, new, found, template))
 
 
-def _from_folder(data: Path, node: int | None, peer: Address | None, yes: bool, template: NodeConfig | None) -> None:
+def _from_folder(data: Path, new: NewNode, yes: bool, template: NodeConfig | None) -> None:
+    from quorate.node.process import create_store
     from quorate.node.recovery import examine, finish
     from quorate.node.recovery import recover as recover_folder
 
     folder = data_folder(data)
     if template is None and folder != data and (data / "node.toml").exists():
-        template = read_template(data / "node.toml", node)  # A node directory of `quorate up`.
+        template = read_template(data / "node.toml", new.node)  # A node directory of `quorate up`.
     with _disk(folder) as disk:
         if (interrupted := finish(disk)) is not None:
             click.echo(finished(interrupted, folder, template))
             return
-        found = examine(disk)
+        found = examine(disk, create_store)
         click.echo(describe(found, folder))
         click.echo(f"\n{consequence('that only the lost members had')}\n")
         if not yes:
             click.confirm(f"Make a new cluster out of {folder}?", abort=True)
-        recovery = recover_folder(disk, found, new_node(node, peer), "a new cluster was made by quorate recover")
+        recovery = asyncio.run(recover_folder(disk, found, new, "a new cluster was made by quorate recover"))
     click.echo(f"recovered {folder}; what was there before is in {folder / recovery.kept}\n")
-    click.echo(what_next(recovery, folder, template))
+    click.echo(describe_bump(recovery.services, new.revision_bump) + what_next(recovery, folder, template))
 
 
 def data_folder(folder: Path) -> Path:
@@ -136,7 +145,6 @@ def data_folder(folder: Path) -> Path:
 @contextmanager
 def _disk(folder: Path) -> Iterator[RealDisk]:
     """The folder, held against its node; and told apart, what is wrong with it.  Raises CommandError."""
-    from quorate.consensus.records import InvalidState
     from quorate.node.recovery import CannotRecover
     from quorate.storage.identity import DamagedIdentity, IdentityMismatch
     from quorate.storage.log_errors import CorruptLog, LogSyncFailed
@@ -156,7 +164,7 @@ def _disk(folder: Path) -> Iterator[RealDisk]:
             f"a running node holds {folder}; nothing was changed. Stop it first: "
             "and if it still finds a majority, nothing needs to be recovered."
         ) from error
-    except (CannotRecover, CorruptLog, CorruptSnapshot, DamagedIdentity, InvalidState, MissingSnapshot) as error:
+    except (CannotRecover, CorruptLog, CorruptSnapshot, DamagedIdentity, MissingSnapshot) as error:
         raise CommandError(
             f"{folder} cannot be recovered: {error}. Nothing was changed. Take the folder of another survivor, "
             "or a backup: quorate recover --from-backup FILE --data EMPTY-DIR --node ID --peer HOST:PORT"

@@ -21,6 +21,7 @@ from quorate.cli.errors import CommandError
 from quorate.cli.etcd_file import is_etcd_file, load_etcd_file
 from quorate.cli.member import NODE, peer_address
 from quorate.cli.progress import ProgressLine
+from quorate.cli.revision_bump import describe_bump, revision_bump_options
 from quorate.cli.tables import render_table, show_bytes
 from quorate.node.addresses import Address, parse_address
 from quorate.node.config import NodeConfig, settings_of
@@ -28,8 +29,8 @@ from quorate.storage.moves import REASON_NAME
 from quorate.storage.system import left_to_owner, sync_folder
 
 if TYPE_CHECKING:
-    from quorate.node.recovery import NewNode, Recovery
-    from quorate.services.interface import Store
+    from quorate.node.recovery import Found, NewNode, Recovery
+    from quorate.services.interface import RestorableStore
     from quorate.storage.backup import BackupInfo, BackupReceiver
 
 OF_ETCD = "etcd"
@@ -134,24 +135,28 @@ Examples:
 @click.argument("file", metavar="FILE", type=click.Path(path_type=Path))
 @click.option("--json", "as_json", is_flag=True, help="Print it as JSON.")
 def inspect(file: Path, as_json: bool) -> None:
-    """Verify every byte of a backup and say what it holds.  Exit code 1 where it is damaged."""
+    """Verify that a backup is intact and loads, and show what it holds.  Exit code 1 if it cannot be restored."""
     if is_etcd_file(file):
         store = load_etcd_file(file, skip_hash_check=False)
         data, text = etcd_file.as_data(file, store), etcd_file.as_text(file, store)
         click.echo(json.dumps(data, indent=2) if as_json else f"{file}: its checksum is right\n\n{text}")
         return
-    info = verified(file)
+    info, _ = load_backup(file)
     click.echo(
         json.dumps(as_data(info), indent=2) if as_json else f"{file}: all checksums are right\n\n{as_text(info)}"
     )
 
 
-def verified(file: Path) -> BackupInfo:
-    """Raises CommandError."""
+def load_backup(file: Path) -> tuple[BackupInfo, Found]:
+    """Verify the checksums of a backup and load every snapshot in it.  Raises CommandError, UnknownFormat."""
+    from quorate.node.process import create_store
+    from quorate.node.recovery import CannotRecover, examine_backup
     from quorate.storage.backup import CorruptBackup, inspect
 
     try:
-        return inspect(file)
+        return inspect(file), examine_backup(file, create_store)
+    except CannotRecover as error:
+        raise CommandError(f"{file}: {error}. It cannot be restored; use another backup.") from error
     except CorruptBackup as error:
         raise CommandError(f"{error}. It cannot be restored; use another backup.") from error
     except OSError as error:
@@ -207,6 +212,7 @@ Examples:
   quorate snapshot restore etcd.db --data /var/lib/quorate --node 0 --peer 10.0.0.1:3181    out of an etcd
 
 FILE is what `quorate snapshot save` has written, or `etcdctl snapshot save` on a real etcd.
+Nothing is written unless FILE loads. Revisions are advanced, so that fencing tokens never go backwards.
 The new cluster has an id of its own, so no node of the old one can ever join it, and one node.
 Start that, then let it grow: `quorate member add`.
 """
@@ -233,34 +239,33 @@ Start that, then let it grow: `quorate member add`.
     metavar="FILE",
     help="The configuration of a former node. The printed configuration copies its listeners, TLS and other settings.",
 )
+@revision_bump_options
 def restore(
-    file: Path, data: Path, node_id: int, peer: Address, cluster: str | None, skip_hash_check: bool, config: Path | None
+    file: Path,
+    data: Path,
+    node_id: int,
+    peer: Address,
+    cluster: str | None,
+    skip_hash_check: bool,
+    config: Path | None,
+    revision_bump: int,
 ) -> None:
     """Make a new cluster of one node out of a backup."""
     template = None if config is None else read_template(config, node_id)
     if is_etcd_file(file):
         store = load_etcd_file(file, skip_hash_check=skip_hash_check)
-        click.echo(restored(file, data, node_id, peer, cluster or OF_ETCD, store, template=template))
+        click.echo(restored(file, data, new_node(node_id, peer, revision_bump, cluster or OF_ETCD), store, template))
     else:
-        verified(file)  # before DIR is made
-        click.echo(restored(file, data, node_id, peer, cluster, template=template))
+        _, found = load_backup(file)  # before DIR is made
+        click.echo(restored(file, data, new_node(node_id, peer, revision_bump, cluster), found, template))
 
 
-def restored(
-    file: Path,
-    data: Path,
-    node: int,
-    peer: Address,
-    cluster: str | None,
-    store: Store | None = None,
-    *,
-    template: NodeConfig | None = None,
-) -> str:
+def restored(file: Path, data: Path, new: NewNode, source: Found | RestorableStore, template: NodeConfig | None) -> str:
     """Restore a backup that was verified, or finish what was interrupted; returns what to do next.
 
-    `store` is what another system's file holds.  Raises CommandError.
+    `source` is the loaded backup, or the store that was loaded from a snapshot of etcd.  Raises CommandError.
     """
-    from quorate.node.recovery import CannotRecover, finish, restore_backup, restore_store
+    from quorate.node.recovery import CannotRecover, Found, finish, restore_backup, restore_store
     from quorate.storage.backup import CorruptBackup, FolderNotEmpty
     from quorate.storage.identity import DamagedIdentity, IdentityMismatch
     from quorate.storage.real_disk import DataFolderInUse, RealDisk
@@ -269,11 +274,10 @@ def restored(
         with left_to_owner(data), closing(RealDisk(data)) as disk:
             if (recovery := finish(disk)) is not None:
                 return finished(recovery, data, template)
-            new = new_node(node, peer, cluster)
-            if store is None:
-                recovery = asyncio.run(restore_backup(disk, file, new))
+            if isinstance(source, Found):
+                recovery = asyncio.run(restore_backup(disk, file, source, new))
             else:
-                recovery = asyncio.run(restore_store(disk, "etcd", store, new, f"restored from {file.name}, of etcd"))
+                recovery = asyncio.run(restore_store(disk, "etcd", source, new, f"restored from {file.name}, of etcd"))
     except DataFolderInUse as error:
         raise CommandError(f"a running node holds {data}. Choose a new or empty folder.") from error
     except FolderNotEmpty as error:
@@ -282,13 +286,16 @@ def restored(
         raise CommandError(f"{data}: {error}") from error
     except OSError as error:
         raise CommandError(f"cannot restore to {error.filename or data}: {error.strerror or error}") from error
-    return f"restored {file} to {data}\n\n{what_next(recovery, data, template)}"
+    bump = describe_bump(recovery.services, new.revision_bump)
+    return f"restored {file} to {data}\n\n{bump}{what_next(recovery, data, template)}"
 
 
-def new_node(node: int | None, peer: Address | None, cluster: str | None = None) -> NewNode:
+def new_node(node: int | None, peer: Address | None, revision_bump: int, cluster: str | None = None) -> NewNode:
     from quorate.node.recovery import NewNode
 
-    return NewNode(secrets.token_hex(16), secrets.token_hex(16), node, str(peer) if peer else None, cluster)
+    return NewNode(
+        secrets.token_hex(16), secrets.token_hex(16), node, str(peer) if peer else None, cluster, revision_bump
+    )
 
 
 def finished(recovery: Recovery, data: Path, template: NodeConfig | None) -> str:
@@ -318,6 +325,11 @@ def what_next(recovery: Recovery, data: Path, template: NodeConfig | None) -> st
         note = (
             f"{access}\nThe data does not record how the old nodes were configured. Copy their [listen], [tls] "
             "(with client_ca), [admin],\n[audit], secret and limits. The option --config FILE copies them for you."
+        )
+    if "objects" in recovery.services:
+        note += (
+            "\n\nOutbound HTTP requests of objects are PAUSED, so that a rehearsal cannot repeat them. "
+            "If this cluster replaces\nthe original one, start it and run:\n\n  quorate outbound enable"
         )
     return f"""\
 cluster {recovery.cluster} has a new id, {recovery.cluster_id}, and one member: node {recovery.node}.

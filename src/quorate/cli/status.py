@@ -64,6 +64,7 @@ def as_data(view: ClusterView) -> dict[str, object]:
         "quorum": view.is_led(),
         "refusals": view.refusals(),
         "differences": view.differences(),
+        "outbound_paused": view.paused_outbound_requests() is not None,
         "partitions": view.partitions(),
         "more_open": more_open(view.statuses()),
         "services": {
@@ -154,6 +155,11 @@ def _problems(view: ClusterView) -> Iterator[str]:
     yield from view.refusals()
     yield from view.differences()
     yield from view.other_code()
+    if (pending := view.paused_outbound_requests()) is not None:
+        yield (
+            f"outbound requests are PAUSED after a restore ({pending:,} pending): "
+            "unless this is a rehearsal, run `quorate outbound enable`"
+        )
     if view.is_led() and view.agreement(CLUSTER_GROUP) is None:
         yield "no leader of the cluster's own group is followed by a quorum: the members cannot be changed now"
     newest = view.newest()

@@ -47,6 +47,9 @@ from quorate.node.settings_reader import SettingsReader, toml_value
 
 SettingValue: TypeAlias = str | int
 
+DEFAULT_REVISION_BUMP = 1_000_000_000
+"""How far a restore advances revisions. etcd's recovery guide uses this value: a week of 1,500 writes per second."""
+
 SERVICE_GROUPS: Mapping[str, int] = MappingProxyType({"zookeeper": 1, "etcd": 2, "objects": 3})
 """Names that the setting `services` may have -> the group that replicates each.
 

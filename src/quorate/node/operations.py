@@ -5,6 +5,7 @@
     POST /transfer   {"service": "zookeeper" | "etcd" | "cluster" | null, "node": 2 | null, "dry_run": false}
     GET  /backup     a backup of all groups (`storage.backup`)
     POST /snapshot   start a snapshot of every group
+    POST /outbound/enable   let a restored cluster send the outbound requests of its objects
 
 A change is judged first (`services.cluster.plan`): what it would do to the quorum is said,
 and what would lose it is refused unless it is forced.  The answer comes once the change is
@@ -33,6 +34,7 @@ from quorate.node.snapshotting import SnapshotFailed
 from quorate.services.cluster.commands import NOBODY, Add, Promote, Remove
 from quorate.services.cluster.door import ChangeRefused, OutcomeUnknown
 from quorate.services.cluster.plan import Transfer, Verdict, judge
+from quorate.services.interface import OutboundSender
 from quorate.storage.backup import BackupEncoder, BackupHeader
 from quorate.storage.snapshots import SnapshotInfo
 
@@ -61,6 +63,10 @@ class _TransferRequest(msgspec.Struct, forbid_unknown_fields=True):
     dry_run: bool = False
     pass_on: bool = False
     """If another node leads, ask it to hand over.  What comes of it, the status shows."""
+
+
+class _EmptyRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """Rejects options such as `dry_run`, which would otherwise be ignored."""
 
 
 _Request = TypeVar("_Request")
@@ -99,6 +105,7 @@ class Operations:
             ("POST", "/transfer"): self._transfer,
             ("GET", "/backup"): self.backup,
             ("POST", "/snapshot"): lambda _: json_answer(self._node.start_snapshots()),
+            ("POST", "/outbound/enable"): self._enable_outbound,
             ("POST", "/reset-longest-stop"): lambda _: json_answer(self._node.reset_longest_stop()),
         }
 
@@ -212,6 +219,18 @@ class Operations:
                     lines.append(f"{group.service_name}: node {target} leads")
         done = problem is None and not request.dry_run
         return _said(verdict, done, node.members.version, lines, problem, HTTPStatus.OK)
+
+    # --- outbound requests -------------------------------------------------------------------
+
+    async def _enable_outbound(self, body: Body) -> Answer:
+        _read(body, _EmptyRequest)
+        senders = [door for group in self._node.groups() if isinstance(door := group.door, OutboundSender)]
+        if not senders:
+            return _refused("this node serves no objects, so it has no outbound requests")
+        for sender in senders:
+            if not await sender.enable_outbound():
+                return _refused("no leader confirmed the change", HTTPStatus.SERVICE_UNAVAILABLE)
+        return json_answer({"done": True, "lines": ["outbound requests are enabled"]})
 
     # --- backup ------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from quorate.node.node import HostedService, Node
 from quorate.node.repair import DAMAGED, can_be_refilled, start_node
 from quorate.node.roster import RemovedFromCluster
 from quorate.node.tokens import Tokens
-from quorate.services.interface import Service
+from quorate.services.interface import RestorableStore, Service
 from quorate.storage.disk import Disk
 from quorate.storage.identity import IdentityMismatch
 from quorate.storage.log_errors import LogSyncFailed
@@ -144,6 +144,22 @@ def host_services(config: NodeConfig, callers: Tokens | None = None) -> list[Hos
         HostedService(SERVICE_GROUPS[name], _make_service(name, config, callers), address.host, address.port)
         for name, address in config.clients().items()
     ]
+
+
+def create_store(service: str) -> RestorableStore:
+    """Return an empty store of a service in `SERVICE_GROUPS`, for use outside a node."""
+    if service == "zookeeper":
+        from quorate.services.zookeeper.store import Store as ZooKeeperStore
+
+        return ZooKeeperStore()
+    if service == "objects":
+        from quorate.services.objects.store import Store as ObjectsStore
+
+        return ObjectsStore()
+    assert service == "etcd", service
+    from quorate.services.etcd.store import Store as EtcdStore
+
+    return EtcdStore()
 
 
 def _make_service(name: str, config: NodeConfig, callers: Tokens | None) -> Service:

@@ -1,9 +1,18 @@
 """A new cluster out of what is left of an old one, offline: a survivor's data folder, or a backup.
 
-    found = examine(disk)                   # what a survivor's folder holds; changes nothing
-    recover(disk, found, new)               # the folder becomes that of a cluster of one node
-    await restore_backup(disk, path, new)   # the same out of a backup, in an empty folder
-    await restore_store(disk, "etcd", store, new, why)   # and out of what another system has left
+    found = examine(disk, create_store)         # loads a survivor's directory; changes nothing
+    await recover(disk, found, new, why)        # makes it the directory of a one-node cluster
+
+    found = examine_backup(path, create_store)  # loads a backup; changes nothing
+    await restore_backup(disk, path, found, new)
+
+    await restore_store(disk, "etcd", store, new, why)   # imports the state of another system
+
+Clients may have seen writes that the new cluster lacks. So the store of each built-in service is
+loaded, prepared (`RestorableStore.prepare_restore`) and written as a new snapshot. The snapshot's log
+position is advanced by the same amount as the revision, because session tokens are log positions.
+Every node that joins later receives this state. A user-defined state machine cannot be loaded here,
+so its snapshot and log are kept as they are.
 
 Everything in the survivor's log is kept, committed or not: whether an entry was committed
 only a quorum could tell, and there is none any more.  To each group's log an entry is added
@@ -22,14 +31,14 @@ be taken for a member of the old cluster, or of the new one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
 
-from quorate import __version__
+from quorate import formats
 from quorate.consensus.membership import (
     NO_CONFIGURATION,
     Configuration,
@@ -40,14 +49,15 @@ from quorate.consensus.membership import (
 from quorate.consensus.protocols import PROTOCOLS
 from quorate.consensus.records import CompactedThrough, Entry, InvalidState, Recovered
 from quorate.consensus.replica import ConsensusProtocol, NodeId
-from quorate.node.config import SERVICE_GROUPS
+from quorate.node.config import DEFAULT_REVISION_BUMP, SERVICE_GROUPS
+from quorate.node.decoding import check_log, decoding, load_snapshot
 from quorate.node.protocols import CLUSTER_SERVICE, protocol_text, protocols_in, protocols_of, without_sizes
-from quorate.node.snapshot_header import GroupSlice, read_header
+from quorate.node.snapshot_header import GroupSlice, decode_header
 from quorate.node.wire import Batch, Payload, PayloadCodec
 from quorate.services.cluster.commands import Member, Recover, encode
 from quorate.services.cluster.store import ClusterStore
-from quorate.services.interface import Store
-from quorate.storage.backup import BackupHeader, inspect, make_ready, unpack
+from quorate.services.interface import RestorableStore, Store
+from quorate.storage.backup import make_ready, open_snapshots, unpack
 from quorate.storage.disk import Disk
 from quorate.storage.identity import Identity
 from quorate.storage.log_recovery import read_log
@@ -55,6 +65,9 @@ from quorate.storage.rebuild import STAGED_SNAPSHOTS, NewIdentity, discard_stage
 from quorate.storage.snapshots import SnapshotInfo, Snapshots
 
 CLUSTER_GROUP = 0
+
+StoreFactory = Callable[[str], RestorableStore]
+"""Returns an empty store for the name of a service."""
 
 
 class CannotRecover(Exception):
@@ -73,6 +86,18 @@ class NewNode:
     """host:port where other nodes will reach it."""
     cluster: str | None = None
     """The name."""
+    revision_bump: int = DEFAULT_REVISION_BUMP
+    """How far revisions, zxids and log positions are advanced. It must exceed the number of lost writes."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedStore:
+    """The state of one service, loaded offline."""
+
+    service: str
+    store: RestorableStore
+    time_ms: int
+    """The newest timestamp that the store has applied."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +138,8 @@ class Found:
     """The log ends in a write that a crash cut off; that was never acknowledged."""
     addresses: Mapping[NodeId, str]
     recovered: Mapping[int, Recovered]
+    stores: Mapping[int, LoadedStore]
+    """The built-in services, by group. A restore changes these stores, so a `Found` can be used only once."""
 
     def version(self) -> int:
         """The latest that is known of anywhere."""
@@ -159,12 +186,141 @@ class Recovery:
     """Name of the folder, inside the data folder."""
 
 
-def examine(disk: Disk) -> Found:
-    """What a survivor's data folder holds.  Nothing in it is changed.
+def examine(disk: Disk, create_store: StoreFactory) -> Found:
+    """Load a survivor's data directory, with every entry of its log applied. Nothing is written.
 
-    Raises CannotRecover, CorruptLog, CorruptSnapshot, UnknownFormat, InvalidState,
-    UnfinishedRecovery, DamagedIdentity, IdentityMismatch, OSError.
+    Raises CannotRecover, CorruptLog, CorruptSnapshot, UnknownFormat, UnfinishedRecovery, DamagedIdentity,
+    IdentityMismatch, OSError.
     """
+    found = _examine_log(disk)
+    snapshots = Snapshots(disk)
+    stores = {}
+    for service, group in SERVICE_GROUPS.items():
+        if group not in found.groups and group not in found.members.groups:
+            continue
+        store, time_ms = create_store(service), 0
+        recovered, protocol = found.recovered.get(group, Recovered()), _protocol(found.protocol, group)
+        check_log(service, recovered, protocol, store)
+        if (info := _snapshot_of(snapshots, group, recovered)) is not None:
+            with closing(snapshots.open(info)) as slices:
+                time_ms = load_snapshot(info.path, slices, store).time_ms
+        time_ms = apply_entries(store, _effective_entries(recovered, protocol), time_ms)
+        stores[group] = LoadedStore(service, store, time_ms)
+    return replace(found, stores=stores)
+
+
+def examine_backup(path: Path, create_store: StoreFactory) -> Found:
+    """Verify a backup and load its snapshots. Nothing is written.
+
+    Raises CannotRecover, CorruptBackup, UnknownFormat, OSError.
+    """
+    recovered: dict[int, Recovered] = {}
+    groups: dict[int, FoundGroup] = {}
+    stores: dict[int, LoadedStore] = {}
+    members = ClusterStore()
+    with open_snapshots(path) as (info, slices_of):
+        header = info.header
+        for saved in info.groups:
+            group, what = saved.group, f"the snapshot of {saved.service} in {path}"
+            if group == CLUSTER_GROUP:
+                first = load_snapshot(what, slices_of(group), members)
+            elif SERVICE_GROUPS.get(saved.service) == group:
+                store = create_store(saved.service)
+                first = load_snapshot(what, slices_of(group), store)
+                stores[group] = LoadedStore(saved.service, store, first.time_ms)
+            else:
+                with decoding(what):
+                    first = decode_header(next(slices_of(group), b""))
+            recovered[group] = Recovered(None, CompactedThrough(saved.position, saved.generation, first.configuration))
+            groups[group] = _found(group, recovered[group], NO_CONFIGURATION, _protocol(header.protocol, group))
+    _check_has_members(groups)
+    return Found(
+        header.cluster, header.cluster_id, header.protocol, None, groups, members, False, {}, recovered, stores
+    )
+
+
+async def recover(disk: Disk, found: Found, new: NewNode, why: str) -> Recovery:
+    """Make the directory that was examined the one of a new cluster's only node.
+
+    Raises CannotRecover, and what `rebuild.start_over` raises.
+    """
+    assert found.node is not None, "a backup is restored"
+    if new.node not in (None, found.node):
+        raise CannotRecover(f"the folder is that of node {found.node}, not of node {new.node}")
+    discard_staged(disk)
+    # The staged snapshots replace all old ones, so those that stay the same are copied.
+    snapshots, staged = Snapshots(disk), []
+    for group, recovered in found.recovered.items():
+        if group not in found.stores and (info := _snapshot_of(snapshots, group, recovered)) is not None:
+            with closing(snapshots.open(info)) as slices:
+                staged.append(await _stage(disk, group, info.position, info.generation, info.service, slices))
+    return await _start_over(disk, found, new, why, staged)
+
+
+async def restore_backup(disk: Disk, path: Path, found: Found, new: NewNode) -> Recovery:
+    """Make an empty directory the one of a new cluster's only node. `found` is the result of `examine_backup`.
+
+    Raises CannotRecover, and what `backup.unpack` and `rebuild.start_over` raise.
+    """
+    assert new.node is not None, "a backup is nobody's"
+    staged = await unpack(path, disk, skip=found.stores)
+    return await _start_over(disk, found, new, f"restored from {path.name}", staged)
+
+
+async def restore_store(disk: Disk, service: str, store: RestorableStore, new: NewNode, why: str) -> Recovery:
+    """Make an empty folder the one of a new cluster's only node, which serves what this store holds.
+
+    Raises what `backup.make_ready` and `rebuild.start_over` raise.
+    """
+    assert new.node is not None and new.cluster is not None, "nothing here says what they were"
+    make_ready(disk)
+    protocol = protocol_text(protocols_of(None, [service]))
+    members, recovered = ClusterStore(), Recovered(None, CompactedThrough(1, 1))
+    groups = {CLUSTER_GROUP: _found(CLUSTER_GROUP, recovered, NO_CONFIGURATION, _protocol(protocol, CLUSTER_GROUP))}
+    stores = {SERVICE_GROUPS[service]: LoadedStore(service, store, 0)}
+    found = Found(new.cluster, "", protocol, None, groups, members, False, {}, {CLUSTER_GROUP: recovered}, stores)
+    staged = await _stage(disk, CLUSTER_GROUP, 1, 1, CLUSTER_SERVICE, _slices_of(members, 0, b""))
+    return await _start_over(disk, found, new, why, [staged])
+
+
+def finish(disk: Disk) -> Recovery | None:
+    """Do the rest of a `recover` or `restore_backup` that was interrupted.  None where there is nothing to finish.
+
+    Raises DamagedIdentity and OSError, and what `examine` raises.
+    """
+    kept = finish_interrupted(disk)
+    if kept is None:
+        return None
+    found = _examine_log(disk)
+    assert found.node is not None, "this is no backup"
+    services = tuple(service for service, group in SERVICE_GROUPS.items() if group in found.groups)
+    peer = _address_of(found, found.node)
+    return Recovery(found.cluster, found.cluster_id, found.node, peer, found.protocol, services, kept)
+
+
+def apply_entries(store: Store, entries: Iterable[Entry], time_ms: int = 0) -> int:
+    """Apply log entries, committed or not. `time_ms` is the log's time before them; return its time after them.
+
+    Raises msgspec.DecodeError, UnknownFormat.
+    """
+    codec = PayloadCodec()
+    for entry in entries:
+        if entry.payload and not is_configuration(entry.payload):
+            payload = codec.decode(entry.payload)
+            store.common_format = max(store.common_format, payload.format)
+            time_ms = max(time_ms, payload.time_ms)
+            for batch in payload.batches:
+                done = 0
+                while done < len(batch.commands):
+                    done += len(store.apply(batch.commands[done:], time_ms))
+    return time_ms
+
+
+# --- inside ----------------------------------------------------------------------------------
+
+
+def _examine_log(disk: Disk) -> Found:
+    """As `examine`, without loading the stores of the services."""
     identity = Identity.load(disk)
     if identity is None:
         raise CannotRecover("the folder has no identity.json: it is not the data folder of a node")
@@ -179,121 +335,86 @@ def examine(disk: Disk) -> Found:
     for group, recovered in contents.groups.items():
         _snapshot_of(snapshots, group, recovered)
         groups[group] = _found(group, recovered, initial, _protocol(identity.protocol, group))
-    cluster = contents.groups.get(CLUSTER_GROUP, Recovered())
-    members = _members(cluster, _snapshot_of(snapshots, CLUSTER_GROUP, cluster), snapshots)
+    _check_has_members(groups)
     return Found(
         identity.cluster,
         identity.cluster_id,
         identity.protocol,
         identity.node,
         groups,
-        members,
+        _members(contents.groups[CLUSTER_GROUP], groups[CLUSTER_GROUP].protocol, snapshots),
         bool(contents.torn),
         identity.addresses,
         contents.groups,
+        {},
     )
 
 
-def recover(disk: Disk, found: Found, new: NewNode, why: str) -> Recovery:
-    """Make the folder that was examined the one of a new cluster's only node.
+def _check_has_members(groups: Mapping[int, FoundGroup]) -> None:
+    if CLUSTER_GROUP not in groups:
+        raise CannotRecover("the list of members is missing: there is nothing of the cluster's own group")
 
-    Raises CannotRecover, and what `rebuild.start_over` raises.
+
+def _effective_entries(recovered: Recovered, protocol: ConsensusProtocol) -> Iterator[Entry]:
+    """Yield the entries that a replica would apply once the holes in its log are filled.
+
+    In Paxos, an entry with commands is void unless it directly follows a valid entry of the same ballot.
     """
-    assert found.node is not None, "a backup is restored"
-    if new.node not in (None, found.node):
-        raise CannotRecover(f"the folder is that of node {found.node}, not of node {new.node}")
-    return _start_over(disk, found, new, why, ())
+    position, generation = recovered.compacted.position, recovered.compacted.generation
+    for entry in recovered.entries:
+        follows = (entry.position, entry.generation) == (position + 1, generation)
+        if follows or not protocol.leaves_holes or not entry.payload or is_configuration(entry.payload):
+            position, generation = entry.position, entry.generation
+            yield entry
 
 
-async def restore_backup(disk: Disk, path: Path, new: NewNode) -> Recovery:
-    """Make an empty folder the one of a new cluster's only node, with the data of a backup.
+def _slices_of(store: Store, time_ms: int, configuration: bytes) -> Iterator[bytes]:
+    yield msgspec.msgpack.encode(GroupSlice(time_ms, configuration, store.common_format))
+    with closing(store.snapshot()) as slices:
+        yield from slices
 
-    Raises CannotRecover, and what `backup.unpack` and `rebuild.start_over` raise.
-    """
-    assert new.node is not None, "a backup is nobody's"
-    header = inspect(path).header
-    unpacked = await unpack(path, disk)
+
+async def _stage(
+    disk: Disk, group: int, position: int, generation: int, service: str, slices: Iterable[bytes]
+) -> SnapshotInfo:
+    """Write a snapshot to the staging directory. If that fails, everything staged so far is removed."""
     try:
-        found = _found_in_backup(disk, header, unpacked)
-        return _start_over(disk, found, new, f"restored from {path.name}", unpacked)
-    except CannotRecover:
-        discard_staged(disk)
-        raise
-
-
-async def restore_store(disk: Disk, service: str, store: Store, new: NewNode, why: str) -> Recovery:
-    """Make an empty folder the one of a new cluster's only node, which serves what this store holds.
-
-    Raises what `backup.make_ready` and `rebuild.start_over` raise.
-    """
-    assert new.node is not None and new.cluster is not None, "nothing here says what they were"
-    make_ready(disk)
-    protocol = protocol_text(protocols_of(None, [service]))
-    header = BackupHeader(0, __version__, new.cluster, "", protocol, b"")
-    try:
-        unpacked = [
-            await _stage(disk, CLUSTER_GROUP, CLUSTER_SERVICE, ClusterStore()),
-            await _stage(disk, SERVICE_GROUPS[service], service, store),
-        ]
-        return _start_over(disk, _found_in_backup(disk, header, unpacked), new, why, unpacked)
+        writer = Snapshots(disk, STAGED_SNAPSHOTS).create(group, position, generation, service)
+        try:
+            for slice_ in slices:
+                await writer.write(slice_)
+            return await writer.finish()
+        finally:
+            writer.abandon()
     except BaseException:
         discard_staged(disk)
         raise
 
 
-async def _stage(disk: Disk, group: int, service: str, store: Store) -> SnapshotInfo:
-    writer = Snapshots(disk, STAGED_SNAPSHOTS).create(group, 1, 1, service)
-    try:
-        await writer.write(msgspec.msgpack.encode(GroupSlice(0, b"", store.common_format)))
-        for slice_ in store.snapshot():
-            await writer.write(slice_)
-        return await writer.finish()
-    except BaseException:
-        writer.abandon()
-        raise
+async def _stage_stores(disk: Disk, found: Found, revision_bump: int) -> tuple[Found, list[SnapshotInfo]]:
+    """Prepare and stage each loaded store. Return `found` with those logs replaced by the new snapshots."""
+    groups, recovered, staged = dict(found.groups), dict(found.recovered), []
+    for group_id, loaded in found.stores.items():
+        protocol = _protocol(found.protocol, group_id)
+        old = groups.get(group_id) or _found(group_id, Recovered(), NO_CONFIGURATION, protocol)
+        position, generation = max(old.last_position, 1) + revision_bump, max(old.generation, 1)
+        configuration = old.configuration.encode() if old.configuration.voters else b""
+        loaded.store.prepare_restore(revision_bump)
+        slices = _slices_of(loaded.store, loaded.time_ms, configuration)
+        staged.append(await _stage(disk, group_id, position, generation, loaded.service, slices))
+        recovered[group_id] = Recovered(None, CompactedThrough(position, generation, configuration))
+        groups[group_id] = replace(
+            old, snapshot_position=position, last_position=position, generation=generation, holes=()
+        )
+    return replace(found, groups=groups, recovered=recovered), staged
 
 
-def finish(disk: Disk) -> Recovery | None:
-    """Do the rest of a `recover` or `restore_backup` that was interrupted.  None where there is nothing to finish.
-
-    Raises DamagedIdentity and OSError, and what `examine` raises.
-    """
-    kept = finish_interrupted(disk)
-    if kept is None:
-        return None
-    found = examine(disk)
-    assert found.node is not None, "this is no backup"
-    services = tuple(service for service, group in SERVICE_GROUPS.items() if group in found.groups)
-    peer = _address_of(found, found.node)
-    return Recovery(found.cluster, found.cluster_id, found.node, peer, found.protocol, services, kept)
-
-
-def apply_entries(store: ClusterStore, entries: Iterable[Entry]) -> None:
-    """Apply what the cluster group's log holds, committed or not.  Raises msgspec.DecodeError, UnknownFormat."""
-    codec = PayloadCodec()
-    for entry in entries:
-        if entry.payload and not is_configuration(entry.payload):
-            payload = codec.decode(entry.payload)
-            store.common_format = max(store.common_format, payload.format)
-            for batch in payload.batches:
-                store.apply(batch.commands, payload.time_ms)
-
-
-# --- inside ----------------------------------------------------------------------------------
-
-
-def _start_over(
-    disk: Disk,
-    found: Found,
-    new: NewNode,
-    why: str,
-    unpacked: Iterable[SnapshotInfo],
-) -> Recovery:
+async def _start_over(disk: Disk, found: Found, new: NewNode, why: str, staged: Sequence[SnapshotInfo]) -> Recovery:
+    """`staged` has the snapshots of the groups that are not in `found.stores`."""
     node = new.node if new.node is not None else found.node
     assert node is not None
     peer = new.peer or _address_of(found, node)
-    if CLUSTER_GROUP not in found.groups:
-        raise CannotRecover("the list of members is missing: there is nothing of the cluster's own group")
+    found, prepared = await _stage_stores(disk, found, new.revision_bump)
     recovered = {group: _taken_over(was, found.groups[group]) for group, was in found.recovered.items()}
     cluster = new.cluster or found.cluster
     identity = NewIdentity(
@@ -305,7 +426,7 @@ def _start_over(
         recovered_from=found.cluster_id,
     )
     extra = _extra_entries(found, new, node, peer)
-    kept = start_over(disk, recovered, extra, identity, why, unpacked=tuple(unpacked))
+    kept = start_over(disk, recovered, extra, identity, why, unpacked=(*staged, *prepared))
     services = tuple(service for service, group in SERVICE_GROUPS.items() if group in extra)
     return Recovery(cluster, new.cluster_id, node, peer, identity.protocol, services, kept)
 
@@ -366,7 +487,7 @@ def _found(group: int, recovered: Recovered, initial: Configuration, protocol: C
     try:
         state_generation = protocol.generation_of(recovered.state)
     except InvalidState as error:
-        raise CannotRecover(f"group {group}: {error}") from error
+        raise formats.undecodable(f"the hard state of group {group}", error) from error
     if holes and not protocol.leaves_holes:
         raise CannotRecover(f"the log of group {group} has no entry at position {holes[0]}")
     return FoundGroup(protocol, compacted.position, position, generation, state_generation, tuple(holes), configuration)
@@ -376,7 +497,7 @@ def _decode_configuration(group: int, data: bytes, initial: Configuration) -> Co
     try:
         return decode_configuration(data) if data else initial
     except InvalidConfiguration as error:
-        raise CannotRecover(f"group {group}: {error}") from error
+        raise formats.undecodable(f"a configuration of group {group}", error) from error
 
 
 def _snapshot_of(snapshots: Snapshots, group: int, recovered: Recovered) -> SnapshotInfo | None:
@@ -390,36 +511,12 @@ def _snapshot_of(snapshots: Snapshots, group: int, recovered: Recovered) -> Snap
     raise CannotRecover(f"the log of group {group} begins after position {position}, whose snapshot is missing")
 
 
-def _members(recovered: Recovered, snapshot: SnapshotInfo | None, snapshots: Snapshots) -> ClusterStore:
-    """The cluster group's store, with every entry that is there applied.  Raises CorruptSnapshot."""
+def _members(recovered: Recovered, protocol: ConsensusProtocol, snapshots: Snapshots) -> ClusterStore:
+    """The cluster group's store, with every entry that is there applied.  Raises CorruptSnapshot, UnknownFormat."""
     store = ClusterStore()
-    try:
-        if snapshot is not None:
-            loader = store.restore()
-            with closing(snapshots.open(snapshot)) as slices:
-                next(slices, b"")  # the group's own
-                for slice_ in slices:
-                    loader.feed(slice_)
-            loader.finish()
-        apply_entries(store, recovered.entries)
-    except (msgspec.DecodeError, ValueError) as error:
-        raise CannotRecover(f"the list of members cannot be read: {error}") from error
+    check_log(CLUSTER_SERVICE, recovered, protocol, store)
+    if (info := _snapshot_of(snapshots, CLUSTER_GROUP, recovered)) is not None:
+        with closing(snapshots.open(info)) as slices:
+            load_snapshot(info.path, slices, store)
+    apply_entries(store, recovered.entries)
     return store
-
-
-def _found_in_backup(disk: Disk, header: BackupHeader, unpacked: list[SnapshotInfo]) -> Found:
-    snapshots = Snapshots(disk, STAGED_SNAPSHOTS)
-    recovered: dict[int, Recovered] = {}
-    groups: dict[int, FoundGroup] = {}
-    members = ClusterStore()
-    for info in unpacked:
-        try:
-            configuration = read_header(snapshots, info).configuration
-        except (msgspec.DecodeError, ValueError) as error:
-            raise CannotRecover(f"the snapshot of group {info.group} cannot be read: {error}") from error
-        recovered[info.group] = Recovered(None, CompactedThrough(info.position, info.generation, configuration))
-        protocol = _protocol(header.protocol, info.group)
-        groups[info.group] = _found(info.group, recovered[info.group], NO_CONFIGURATION, protocol)
-        if info.group == CLUSTER_GROUP:
-            members = _members(Recovered(), info, snapshots)
-    return Found(header.cluster, header.cluster_id, header.protocol, None, groups, members, False, {}, recovered)

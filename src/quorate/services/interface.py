@@ -14,7 +14,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 
 from quorate.consensus.replica import Leadership, NodeId, RandomSource
 from quorate.net.credentials import Credentials
@@ -84,6 +84,21 @@ class Store(Protocol):
 
     def summary(self) -> dict[str, int]:
         """Counts for status and metrics (for example nodes, sessions, last zxid)."""
+        ...
+
+
+class RestorableStore(Store, Protocol):
+    """A store that `quorate snapshot restore` and `quorate recover` prepare for a new cluster."""
+
+    def prepare_restore(self, revision_bump: int) -> None:
+        """Account for the writes that clients may have seen but this state lacks.
+
+        This runs offline and must be deterministic. Afterwards the store is used only to take a snapshot.
+
+        Args:
+            revision_bump: How far to advance the revision. If it is not 0, clients must also be forced to read
+                the state again. 0 means that no write was lost.
+        """
         ...
 
 
@@ -288,6 +303,15 @@ class Door(Protocol):
 
     def showcase(self) -> Showcase | None:
         """What people may see of the service's data; None: nothing."""
+        ...
+
+
+@runtime_checkable
+class OutboundSender(Protocol):
+    """A frontend whose service sends requests to other systems. A restore pauses these requests."""
+
+    async def enable_outbound(self) -> bool:
+        """End the pause on all nodes. Return False if that could not be confirmed; it is safe to retry."""
         ...
 
 

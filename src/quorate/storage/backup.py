@@ -24,7 +24,8 @@ from __future__ import annotations
 import errno
 import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Container, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -197,8 +198,20 @@ def inspect(path: Path) -> BackupInfo:
         return backup.verify()
 
 
-async def unpack(path: Path, disk: Disk) -> list[SnapshotInfo]:
-    """Put each group's snapshot, durably, to where `rebuild.start_over` takes it from.
+@contextmanager
+def open_snapshots(path: Path) -> Iterator[tuple[BackupInfo, Callable[[int], Iterator[bytes]]]]:
+    """Verify a backup, and yield its description and a function that reads the slices of one group's snapshot.
+
+    Raises CorruptBackup, UnknownFormat, OSError.
+    """
+    with _BackupFile(path) as backup:
+        info = backup.verify()
+        groups = {group.group: group for group in info.groups}
+        yield info, lambda group: backup.slices(groups[group])
+
+
+async def unpack(path: Path, disk: Disk, skip: Container[int] = ()) -> list[SnapshotInfo]:
+    """Copy each group's snapshot durably to the staging directory of `rebuild.start_over`, except those in `skip`.
 
     The data folder has no state before and none afterwards: a crash costs nothing.
     Raises CorruptBackup, UnknownFormat, FolderNotEmpty, UnfinishedRecovery, DamagedIdentity,
@@ -208,7 +221,7 @@ async def unpack(path: Path, disk: Disk) -> list[SnapshotInfo]:
         info = backup.verify()
         make_ready(disk)
         try:
-            return [await backup.copy(group, disk) for group in info.groups]
+            return [await backup.copy(group, disk) for group in info.groups if group.group not in skip]
         except BaseException:
             discard_staged(disk)
             raise
@@ -275,7 +288,8 @@ class _BackupFile:
         if self._file.read(1):
             raise self._corrupt(self._offset, "the file goes on after its end")
         for group in groups.values():
-            self._verify_snapshot(group)
+            for _ in self.slices(group):
+                pass
         return BackupInfo(header, tuple(groups.values()), self._offset)
 
     async def copy(self, group: BackupGroup, disk: Disk) -> SnapshotInfo:
@@ -300,15 +314,15 @@ class _BackupFile:
             if kind != _CHUNK or len(body) != min(CHUNK_BYTES, group.size_bytes - offset):
                 raise self._corrupt(self._frame_offset, f"the snapshot of group {group.group} is not whole")
 
-    def _verify_snapshot(self, group: BackupGroup) -> None:
+    def slices(self, group: BackupGroup) -> Iterator[bytes]:
+        """Yield the slices of a group's snapshot, verifying their checksums."""
         try:
             path = snapshot_path("snapshots", group.group, group.position, group.generation, group.service)
         except ValueError as error:
             raise self._corrupt(self._first_chunks[group.group], str(error)) from error
         info = SnapshotInfo(group.group, group.position, group.generation, group.service, group.size_bytes, path)
         try:
-            for _ in read_slices(_SnapshotView(self, group), info, path):
-                pass
+            yield from read_slices(_SnapshotView(self, group), info, path)
         except CorruptSnapshot as error:
             offset = self._offset_of(group, error.offset)
             reason = f"the snapshot of group {group.group} was damaged already when it was saved: {error.reason}"

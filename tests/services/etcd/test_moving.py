@@ -93,7 +93,9 @@ def test_a_snapshot_of_etcd_becomes_a_cluster_and_its_snapshot_an_etcd(tmp_path:
     quorate = Quorate(tmp_path / "quorate")
     [node] = quorate.cluster.nodes
     arguments: Sequence[str | Path] = ("restore", there, "--data", node.data, "--node", "0", "--peer", node.peer)
-    restored = CliRunner().invoke(main, ["snapshot", *map(str, arguments), "--cluster", quorate.cluster.name])
+    restored = CliRunner().invoke(
+        main, ["snapshot", *map(str, arguments), "--cluster", quorate.cluster.name, "--bump-revision", "0"]
+    )
     assert restored.exit_code == 0, restored.output
     with quorate:
         assert all_of(quorate) == before

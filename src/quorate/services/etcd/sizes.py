@@ -46,6 +46,11 @@ class Sizes:
         """As many at once, with what `forgettable` was at the end of each."""
         self._sums.extend(forgettable)
 
+    def skip_to(self, revision: int) -> None:
+        """Continue at a later revision. Every revision so far must be compacted."""
+        assert not self._sums
+        self._base = revision + 1
+
     def compact(self, revision: int) -> None:
         passed = revision - self._base + 1
         if passed <= 0:

@@ -287,6 +287,16 @@ class Store:
         self._unfinished = None
         self.accounts.load(loaded.switch, loaded.users, loaded.roles)
 
+    def prepare_restore(self, revision_bump: int) -> None:
+        """Advance the revision and mark it compacted, as `etcdutl snapshot restore` does.
+
+        Every watch that resumes from an earlier revision is then cancelled as compacted. Keys keep their revisions.
+        """
+        if revision_bump:
+            finish(self._forget(self.revision))
+            self.revision = self.compacted_revision = self.revision + revision_bump
+            self._keyspace.sizes.skip_to(self.revision)
+
     def parts(self) -> Iterator[bytes]:
         """Ranges of the present keys: how many, and the first.  Of no keys: the users and roles."""
         start = b""

@@ -119,4 +119,8 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     """Replaces the store's time, which an earlier leader with a fast clock has advanced."""
 
 
-Command: TypeAlias = Commit | Postpone | Sweep
+class EnableOutbound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
+    """An operator lets a restored cluster send outbound HTTP requests. It takes no revision."""
+
+
+Command: TypeAlias = Commit | Postpone | Sweep | EnableOutbound

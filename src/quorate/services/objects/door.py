@@ -378,6 +378,10 @@ class ObjectsDoor:
             self._unfit_ms = now_ms + 5 * UNFIT_MS
             self._group.hand_over("the code of its objects is not loaded")
 
+    async def enable_outbound(self) -> bool:
+        """See `services.interface.OutboundSender`."""
+        return await self._tasks.enable_outbound()
+
     def row(self, key: bytes) -> Row | None:
         """An object as this node has it: revision and state."""
         return self._store.objects.get(key)

@@ -28,6 +28,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_f
     log_time_ms: int | None = None
     forgotten: tuple[tuple[int, int], ...] | None = None
     opaque_bytes: int = 0
+    outbound_paused: bool = False
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):

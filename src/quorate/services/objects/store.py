@@ -34,6 +34,7 @@ from quorate.services.objects.commands import (
     OPAQUE,
     Command,
     Commit,
+    EnableOutbound,
     Postpone,
     Sweep,
     Task,
@@ -110,6 +111,8 @@ class Store:
         """Total size of the results with opaque ids."""
         self.forgotten: ForgottenRanges | None = None
         """None until the first `Sweep`. Older snapshots lack it, and all replicas must start at the same log index."""
+        self.outbound_paused = False
+        """Set by a restore. No outbound HTTP request is sent until an `EnableOutbound`."""
         self._index = TaskIndex()
         """Of `tasks`."""
         self._decode = msgspec.msgpack.Decoder(Command).decode
@@ -140,6 +143,9 @@ class Store:
             elif isinstance(command, Sweep):
                 results.append(self._sweep(command))
                 end_key = self._end_key()
+            elif isinstance(command, EnableOutbound):
+                self.outbound_paused = False
+                results.append(self.revision)
             else:
                 results.append(self._postpone(command))
         self._forget(FORGOTTEN_AT_ONCE + 2 * max(len(self.answers) - answers_before, 0))
@@ -358,6 +364,7 @@ class Store:
             self.log_time_ms,
             forgotten,
             self.opaque_bytes,
+            self.outbound_paused,
         )
         return SnapshotWriter(head, self._tables())
 
@@ -370,9 +377,23 @@ class Store:
         self.log_time_ms = head.time_ms if head.log_time_ms is None else head.log_time_ms
         self.forgotten = None if head.forgotten is None else ForgottenRanges(head.forgotten)
         self.opaque_bytes = head.opaque_bytes
+        self.outbound_paused = head.outbound_paused
         self.revision, self.time_ms, self.horizon_ms = head.revision, head.time_ms, head.horizon_ms
         self._first_key = born_before(self.horizon_ms)
         self._index = index
+
+    def prepare_restore(self, revision_bump: int) -> None:
+        """Pause outbound requests, and give every object a new revision, because any may have been rolled back.
+
+        The original cluster may have sent or cancelled a pending request since, and it may still be running.
+        """
+        self.outbound_paused = True
+        if revision_bump:
+            self.revision += revision_bump
+            for key in self.objects.keys(b"", None, len(self.objects)):
+                row = self.objects.get(key)
+                assert row is not None
+                self.objects.put(key, self.revision, row[1])
 
     def parts(self) -> Iterator[bytes]:
         for number, table in enumerate(self._tables()):
@@ -389,6 +410,8 @@ class Store:
             "objects": len(self.objects),
             "answers": len(self.answers),
             "tasks": len(self.tasks),
+            "outbound_requests": self._index.count_outbound(),
+            "outbound_paused": int(self.outbound_paused),
         }
 
 

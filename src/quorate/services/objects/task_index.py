@@ -58,6 +58,10 @@ class TaskIndex:
         start = _owned_key(owner, 0)
         return [key[len(start) :] for key in self._owned.take(start, _owned_key(owner, revision), limit)]
 
+    def count_outbound(self) -> int:
+        """Return the number of pending outbound HTTP requests."""
+        return sum(map(len, self._due[1:]))
+
     def due(self, now_ms: int, limit: int, queue: int) -> list[bytes]:
         """Keys of the tasks of a queue whose time has come, the oldest first."""
         return [key[6:] for key in self._due[queue].take(b"", born_before(now_ms + 1), limit)]

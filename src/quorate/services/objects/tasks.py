@@ -18,7 +18,7 @@ import msgspec
 
 from quorate.objects.messages import Call, CallsDone, ObjectName, Read, RunDone, Send, Sent
 from quorate.services.interface import Group, Refused
-from quorate.services.objects.commands import Commit, Postpone, Task, object_key
+from quorate.services.objects.commands import Commit, EnableOutbound, Postpone, Task, object_key
 from quorate.services.objects.lines import Asked, Lines
 from quorate.services.objects.outcome import OVER_QUOTA, Outcome, may_pass
 from quorate.services.objects.store import Result, Store
@@ -43,12 +43,14 @@ _LATER: Final = frozenset({408, 425, 429})
 
 
 class _Ending:
-    """Waits for a command that ends or postpones a task (`submissions.Waiter`)."""
+    """Waits for a command about tasks (`submissions.Waiter`)."""
 
     def __init__(self, done: Callable[[], None]) -> None:
         self._done = done
+        self.was_applied = False
 
     def applied(self, result: Result) -> None:
+        self.was_applied = True
         self._done()
 
     def refused(self, why: Refused) -> None:
@@ -88,7 +90,8 @@ class Tasks:
         if not self._lines.leads():
             return
         now_ms, under_way = self._group.wall_ms(), Counter(self._in_hand.values())
-        for queue in range(QUEUES):
+        # Queue 0 holds the calls; the others hold outbound requests.
+        for queue in range(1 if self._store.outbound_paused else QUEUES):
             most = MAX_OUTSIDE if queue else MAX_CALLS
             room = most - under_way[queue]
             if room > 0:
@@ -100,6 +103,15 @@ class Tasks:
                     if task is not None:
                         self._in_hand[key] = queue
                         self._begin(key, task)
+
+    async def enable_outbound(self) -> bool:
+        """See `services.interface.OutboundSender`."""
+        loop = asyncio.get_running_loop()
+        ended: asyncio.Future[None] = loop.create_future()
+        ending = _Ending(lambda: None if ended.done() else ended.set_result(None))
+        self._group.submit([msgspec.msgpack.encode(EnableOutbound())], [ending])
+        await ended
+        return ending.was_applied
 
     def _begin(self, key: bytes, task: Task) -> None:
         later, name = task.later, key.decode()

@@ -34,6 +34,7 @@ from quorate.services.zookeeper.commands import (
     EXPIRE,
     SESSION_ENDED,
     SESSION_OPENED,
+    expire_session,
     pack_session_reply,
     session_event,
 )
@@ -340,6 +341,19 @@ class Store:
         self.sessions.update(loaded.sessions)
         self.zxid = loaded.zxid
         self.time_ms = loaded.time_ms
+
+    def prepare_restore(self, revision_bump: int) -> None:
+        """Advance the zxid and expire every session.
+
+        Expiry is ZooKeeper's only way to make a client read the state again. A session that resumed would get no
+        events for the changes that were rolled back, and would believe that it still owns lost ephemeral znodes.
+        """
+        if not revision_bump:
+            return
+        self.zxid += revision_bump
+        commands = [expire_session(key, session.generation) for key, session in sorted(self.sessions.items())]
+        while commands:
+            del commands[: len(self.apply(commands, self.time_ms))]
 
     def parts(self) -> Iterator[bytes]:
         """Lists of paths: children have no order that is the same everywhere.  Who goes meanwhile is left out."""
