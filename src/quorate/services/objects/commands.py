@@ -119,7 +119,7 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     """Replaces the store's time, which an earlier leader with a fast clock has advanced."""
 
 
-class EnableOutbound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
+class EnableOutbound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
     """An operator lets a restored cluster send outbound HTTP requests. It takes no revision."""
 
 
