@@ -65,6 +65,7 @@ test: $(VENV)/.stamp-dev
 
 .PHONY: thorough
 thorough: $(VENV)/.stamp-dev
+	@scripts/install-kubernetes.sh || echo "Kubernetes could not be installed, so its tests will be skipped." >&2
 	$(BIN)/pytest -n 2 --dist loadfile -m thorough $(ARGS)
 
 .PHONY: compile

@@ -15,6 +15,8 @@
 #   mmdebstrap                        makes the clean root in which the steps of kit/Containerfile are tried
 #   fish, zsh                         shells for which the command line's completion is tested
 #
+# Kubernetes is not a Debian package: see scripts/install-kubernetes.sh.
+#
 # Safe to run again: what is installed already is left alone. Debian may start its etcd as a system service, on ports
 # 2379 and 2380, where `quorate up` wants to listen: `systemctl disable --now etcd` frees them. So it may Prometheus, on 9090.
 set -euo pipefail
