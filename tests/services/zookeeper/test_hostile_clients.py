@@ -89,13 +89,17 @@ def test_multi_read_answers_so_much_and_no_more() -> None:
         async with Cluster() as cluster:
             raw = await Raw.open(cluster.endpoints[0])
             await raw.call(1, Op.CREATE, Create(b"/big", bytes(100_000)).encode())
-            assert (await raw.call(2, Op.MULTI_READ, ask(40, b"/big")))[0] == 0
-            assert await raw.call(3, Op.MULTI_READ, ask(50, b"/big")) == (THROTTLED, b"")
+            _, single = await raw.call(2, Op.GET_DATA, read(b"/big"))
+            expected = (MULTI_HEADER.pack(Op.GET_DATA, False, 0) + single) * 60 + MULTI_END
+            assert await raw.call(2, Op.MULTI_READ, ask(60, b"/big")) == (0, expected)
+            assert await raw.call(3, Op.MULTI_READ, ask(400, b"/big")) == (THROTTLED, b"")
             assert (await raw.call(4, Op.MULTI_READ, ask(MULTI_READ_PARTS_MOST, b"/no")))[0] == 0
             assert await raw.call(5, Op.MULTI_READ, ask(MULTI_READ_PARTS_MOST + 1, b"/no")) == (THROTTLED, b"")
             await create_children(raw, b"/p", 2_000)
-            assert (await raw.call(6, Op.MULTI_READ, ask(30, b"/p", Op.GET_CHILDREN)))[0] == 0
-            assert await raw.call(7, Op.MULTI_READ, ask(50, b"/p", Op.GET_CHILDREN)) == (THROTTLED, b"")
+            _, single = await raw.call(6, Op.GET_CHILDREN, read(b"/p"))
+            expected = (MULTI_HEADER.pack(Op.GET_CHILDREN, False, 0) + single) * 50 + MULTI_END
+            assert await raw.call(6, Op.MULTI_READ, ask(50, b"/p", Op.GET_CHILDREN)) == (0, expected)
+            assert await raw.call(7, Op.MULTI_READ, ask(300, b"/p", Op.GET_CHILDREN)) == (THROTTLED, b"")
 
     on_simulated_loop(scenario)
 

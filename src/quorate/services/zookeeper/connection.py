@@ -159,7 +159,7 @@ class Connection(asyncio.Protocol):
         self.queued = False
         """The door will flush it in this turn."""
         self.unread_bytes = 0
-        """What was unsent when the client began not to read; a single reply may be larger than any limit."""
+        """What was unsent when the client last read something; a single reply may be larger than any limit."""
         self.unsent_bytes = 0
         """Replies that it does not read now ..."""
         self.held_bytes = 0
@@ -597,6 +597,9 @@ class Connection(asyncio.Protocol):
             out.clear()
         if out:
             transport = self.transport
+            if self.stalled & Stall.UNREAD and transport.get_write_buffer_size() < self.unsent_bytes:
+                # The client is reading, only slower than its events arrive. `door.unsent` still bounds the backlog.
+                self.unread_bytes = transport.get_write_buffer_size()
             if self.has_large:
                 self.has_large = False
                 transport.writelines(out)

@@ -47,8 +47,14 @@ FORWARDED: Final = frozenset(
 )
 """Operations that become commands as they stand."""
 
-MULTI_READ_PARTS_MOST: Final = 5_000
-MULTI_READ_BYTES_MOST: Final = 4 << 20
+MULTI_READ_PARTS_MOST: Final = 15_000
+"""All parts are looked up at once. The 1 MiB response that the Java client accepts by default holds about 13,000."""
+MULTI_READ_BYTES_MOST: Final = 32 << 20
+"""The size of the response. Large values and long lists of children are shared with other readers, not copied."""
+MULTI_READ_COPIED_BYTES_MOST: Final = 8 << 20
+"""The part of the response that is copied at once: small values and short lists of children."""
+SHARED_BYTES: Final = 4 << 10
+"""A value of this size or more is not copied."""
 NAME_CHARGE_BYTES: Final = 50
 """The name of a child costs as much time as so many bytes of data, and more."""
 IDENTITIES_MOST: Final = 32
@@ -147,39 +153,58 @@ def _get_acl(connection: Connection, xid: int, reader: Reader) -> bytes:
     return znode.acl + znode.stat
 
 
-def _multi_read(connection: Connection, xid: int, reader: Reader) -> bytes:
-    """Each part answers or fails by itself.
+def _multi_read(connection: Connection, xid: int, reader: Reader) -> bytes | Steps[LongReply]:
+    """Read several znodes at one zxid. Each part succeeds or fails independently.
 
-    A znode can be named again and again, so the answer has limits.  Whoever asks for more may ask again for less.
+    A request can name the same znode repeatedly, so the size of the response is limited.
     """
     tree = connection.door.store.tree
-    parts: list[bytes] = []
-    made_bytes = 0
-    while made_bytes <= MULTI_READ_BYTES_MOST and len(parts) <= MULTI_READ_PARTS_MOST:
+    copied: list[bytes] = []
+    """The bytes since the last shared piece."""
+    pieces: list[bytes | Steps[bytes]] = []
+    copied_bytes = shared_bytes = 0
+    for _ in range(MULTI_READ_PARTS_MOST + 1):
         op = reader.int32("type")
         done = reader.boolean("done")
         reader.int32("err")
         if done:
-            parts.append(MULTI_END)
-            return b"".join(parts)
+            last = b"".join([*copied, MULTI_END])
+            return _finish_pieces([*pieces, last]) if pieces else last
         request = PathAndWatch.decode(reader)
         if op not in (Op.GET_DATA, Op.GET_CHILDREN):
             raise RequestFailed(ErrorCode.MARSHALLING_ERROR)
         znode = tree.read(request.path)
+        head = MULTI_HEADER.pack(op, False, 0)
         if znode is None:
             code = int(ErrorCode.NO_NODE)
-            parts.append(MULTI_HEADER.pack(Op.ERROR, False, code) + _INT.pack(code))
+            copied.append(MULTI_HEADER.pack(Op.ERROR, False, code) + _INT.pack(code))
+        elif op == Op.GET_DATA and len(znode.data_buffer) < SHARED_BYTES:
+            copied.append(head + znode.data_buffer + znode.stat)
         elif op == Op.GET_DATA:
-            parts.append(MULTI_HEADER.pack(op, False, 0) + znode.data_buffer + znode.stat)
+            pieces += (b"".join([*copied, head]), znode.data_buffer)
+            copied = [znode.stat]
+            shared_bytes += len(znode.data_buffer)
         elif tree.is_changing(request.path):
             raise NotYet
+        elif len(znode.children) <= NAMES_AT_ONCE:
+            copied.append(head + pack_strings(znode.children))
+            copied_bytes += NAME_CHARGE_BYTES * len(znode.children)
         else:
-            made_bytes += NAME_CHARGE_BYTES * len(znode.children)
-            if made_bytes > MULTI_READ_BYTES_MOST:
-                break
-            parts.append(MULTI_HEADER.pack(op, False, 0) + pack_strings(znode.children))
-        made_bytes += len(parts[-1])
+            pieces += (b"".join([*copied, head]), connection.door.child_lists.pack(request.path, znode))
+            copied = [b""]
+            shared_bytes += NAME_CHARGE_BYTES * len(znode.children) + sum(map(len, znode.children))
+        copied_bytes += len(copied[-1])
+        if copied_bytes > MULTI_READ_COPIED_BYTES_MOST or copied_bytes + shared_bytes > MULTI_READ_BYTES_MOST:
+            break
     raise RequestFailed(ErrorCode.THROTTLED_OP)
+
+
+def _finish_pieces(pieces: list[bytes | Steps[bytes]]) -> Steps[LongReply]:
+    record = [b""]
+    for piece in pieces:
+        packed = piece if isinstance(piece, bytes) else (yield from piece)
+        record.append(packed)
+    return tuple(record)
 
 
 def _sync(connection: Connection, xid: int, reader: Reader) -> None:
