@@ -249,7 +249,7 @@ class PeerLink:
         Any exception counts as a failed attempt: not all that the event loop raises for an address is an OSError.
         """
         loop, address = asyncio.get_running_loop(), self.address
-        where = f"{address[0]}:{address[1]}"
+        where = f"[{address[0]}]:{address[1]}" if ":" in address[0] else f"{address[0]}:{address[1]}"
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 await loop.create_connection(lambda: connection, *address, **tls_options(context))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import json
 import re
 from typing import NamedTuple
@@ -36,6 +37,23 @@ def parse_address(text: str) -> Address:
     if not 1 <= port <= 65535:
         raise ValueError(expected)
     return Address(match[1] or match[2], port)
+
+
+def wildcard_mismatch(listener: Address, own: Address) -> str | None:
+    """Explain why a wildcard listener is not reachable at the node's own IP address, or return None if it is.
+
+    A wildcard covers only one address family, and `member list` advertises the listener at the node's own address.
+    """
+    try:
+        wildcard = "::" if ipaddress.ip_address(own.host).version == 6 else "0.0.0.0"
+    except ValueError:
+        return None
+    if listener.host not in WILDCARD_HOSTS or listener.host == wildcard:
+        return None
+    return (
+        f"{listener} does not accept connections to {Address(own.host, listener.port)}, the address that this node "
+        f'advertises: listen on "{Address(wildcard, listener.port)}" instead'
+    )
 
 
 def why_unreachable(address: Address) -> str | None:

@@ -14,6 +14,7 @@ from functools import partial
 
 from quorate.formats import UnknownFormat
 from quorate.logs import set_up_logging
+from quorate.node.addresses import wildcard_mismatch
 from quorate.node.collector import keep_generations_small, tune_collector
 from quorate.node.config import SERVICE_GROUPS, NodeConfig
 from quorate.node.descriptors import fit_connections
@@ -117,6 +118,9 @@ async def run_on(config: NodeConfig, disk: Disk, stopping: asyncio.Event, reload
     clients = "".join(f"{name} clients on {address}, " for name, address in config.clients().items())
     clients = clients if node.groups() else ""
     _log.info("serving %speers on %s, admin on %s", clients, config.listen.peer, config.listen.admin)
+    for name, address in config.clients().items():
+        if (mismatch := wildcard_mismatch(address, config.members[config.node])) is not None:
+            _log.warning("listen.%s: %s", name, mismatch)
     node.failed.add_done_callback(lambda _: stopping.set())
     refreshing = asyncio.create_task(guards.keep_fresh(reload or asyncio.Event()))
     # What ends it goes to the loop, which logs it: certificates would not be renewed any more.

@@ -31,7 +31,7 @@ class Channel:
     def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
         self._host = host
         self._port = port
-        self._authority = f"{host}:{port}"
+        self._authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self._tls = tls
         self._metadata: tuple[tuple[str, str], ...] = ()
         self._heads: dict[str, bytes] = {}

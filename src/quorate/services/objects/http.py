@@ -188,7 +188,8 @@ class HttpFront:
         # One that was given port 0 knows its port only now.
         others = [client for client in known if client and not client.endswith(":0")]
         scheme = "http" if config.credentials is None else "https"
-        return [f"{scheme}://{client}" for client in others or [f"{config.host}:{self.port}"]]
+        host = f"[{config.host}]" if ":" in config.host else config.host
+        return [f"{scheme}://{client}" for client in others or [f"{host}:{self.port}"]]
 
     def _answer(self, request: Request) -> Answering:
         try:
