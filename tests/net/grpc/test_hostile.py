@@ -373,7 +373,7 @@ def test_beginnings_of_messages_take_no_more_than_so_much() -> None:
 
     async def work() -> None:
         async with bad_client() as client:
-            for _ in range(90):
+            for _ in range(160):
                 stream_id = client.call("Bidi", half_close=False)
                 client.http2.send_data(stream_id, encode_message(bytes(1_000_000))[:900_000], False)
                 client.write()

@@ -9,11 +9,13 @@ import pytest
 import uvloop
 
 from quorate.net.grpc.calls import Call, ServerOptions, Unary
+from quorate.net.grpc.chunked import ChunkedMessage, DeferredPart
 from quorate.net.grpc.framing import encode_message
 from quorate.net.grpc.long_answers import SENT_AT_ONCE_BYTES
 from quorate.net.grpc.server import GrpcServer
 from quorate.net.grpc.server_call import ServerCall
 from quorate.net.grpc.server_connection import ServerConnection
+from quorate.net.grpc.status import Code
 from quorate.net.http1.messages import text_answer
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.http2.codes import ErrorCode
@@ -57,7 +59,7 @@ def test_a_long_answer_leaves_as_it_is_read(monkeypatch: pytest.MonkeyPatch) -> 
     parts = [b"%04d" % number + bytes(1_000) for number in range(8_000)]
 
     def answer(call: Call, message: bytes) -> None:
-        call.reply_in_parts(parts)
+        call.reply_in_parts(ChunkedMessage(parts))
 
     monkeypatch.setitem(world.server.methods, "/test.Echo/Echo", Unary(answer))
 
@@ -69,7 +71,7 @@ def test_a_long_answer_leaves_as_it_is_read(monkeypatch: pytest.MonkeyPatch) -> 
             client.write()
             await settle()
             connection = world.connection
-            assert connection._unsent_bytes > 6_000_000
+            assert connection._long_answers.largest_bytes > 6_000_000
             assert connection._transport is not None
             assert connection._transport.get_write_buffer_size() <= SENT_AT_ONCE_BYTES + (1 << 16)
             client.transport.resume_reading()
@@ -84,7 +86,39 @@ def test_a_long_answer_leaves_as_it_is_read(monkeypatch: pytest.MonkeyPatch) -> 
             client.write()
             client.transport.resume_reading()
             await settle()
-            assert not connection._long_answers.size_bytes and not connection._unsent_bytes
+            assert not connection._long_answers.largest_bytes and not connection._unsent_bytes
             assert client.received_bytes < 2 * sum(map(len, parts))
+
+    world.simulation.run(world.bad, work())
+
+
+def test_an_unread_large_response_holds_little_and_blocks_no_other_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
+    encoded: list[int] = []
+
+    def encode_part() -> bytes:
+        encoded.append(1)
+        return bytes(50_000)
+
+    message = ChunkedMessage([DeferredPart(encode_part, 50_000, 100) for _ in range(20_000)])
+    assert message.size_bytes > world.server.unsent.most_bytes
+    assert message.held_bytes > world.server.options.max_unread_bytes
+    monkeypatch.setitem(world.server.methods, "/test.Echo/Large", Unary(lambda call, _: call.reply_in_parts(message)))
+
+    async def work() -> None:
+        limits = Limits(stream_window_bytes=1 << 30, connection_window_bytes=1 << 30)
+        async with bad_client(limits) as client:
+            client.transport.pause_reading()
+            client.call("Large", b"x")
+            client.write()
+            await settle()
+            assert len(encoded) < 100 and not client.lost.is_set()
+            client.call("Echo", b"x")
+            client.write()
+            client.transport.resume_reading()
+            await until(lambda: client.statuses() == ["0"])
+            assert message.size_bytes
+            message.abort(Code.UNAVAILABLE, "aborted")
+            await until(lambda: client.statuses() == ["0", "14"])
 
     world.simulation.run(world.bad, work())

@@ -8,12 +8,14 @@ from typing import Any
 
 from quorate.consensus.replica import Leadership, RandomSource, Role
 from quorate.net.grpc.calls import Call
+from quorate.net.grpc.chunked import ChunkedMessage
 from quorate.net.grpc.status import Code
 from quorate.net.principal import ANYBODY, Principal, Proof
 from quorate.services.etcd import commands
 from quorate.services.etcd import etcd_pb2 as pb
 from quorate.services.etcd.errors import EtcdError
 from quorate.services.etcd.header import HeaderWriter
+from quorate.services.etcd.parts import Parts
 from quorate.services.etcd.proposing import Proposal
 from quorate.services.etcd.readings import Reading
 from quorate.services.etcd.reads import Reads
@@ -49,8 +51,8 @@ class Client:
             self.told.append(f"revision {pb.PutResponse.FromString(message).header.revision}")
             self.is_over = True
 
-    def reply_in_parts(self, parts: Sequence[bytes]) -> None:
-        self.reply(b"".join(parts))
+    def reply_in_parts(self, message: ChunkedMessage) -> None:
+        self.reply(message.read_all())
 
     def fail(self, code: Code, message: str) -> None:
         if not self.is_over:
@@ -91,7 +93,7 @@ class Stage(NoFreshReads):
 
     node_id = 0
 
-    def __init__(self, max_command_bytes: int = 100) -> None:
+    def __init__(self, max_command_bytes: int = 100, quota_bytes: int = 2 << 30) -> None:
         self.random: RandomSource = random.Random(1)
         self.leadership = Leadership(Role.LEADER, 0, 1, True)
         self.is_congested = False
@@ -101,10 +103,11 @@ class Stage(NoFreshReads):
         self.submitted: list[tuple[Sequence[bytes], Sequence[Any]]] = []
         self.barriers: list[Callable[[bool], None]] = []
         self.turns = 0
-        header, store = HeaderWriter(1, 2), Store()
+        header, store = HeaderWriter(1, 2), Store(quota_bytes)
+        self.store = store
         self.accounts = store.accounts
         callers = callers_of(store)
-        self.reads = Reads(self, header, callers, TIMEOUT_MS, self._schedule)
+        self.reads = Reads(store, self, header, callers, TIMEOUT_MS, self._schedule)
         self.submissions = Submissions(
             self, header, callers, max_command_bytes, TIMEOUT_MS, self._schedule, self._complete
         )
@@ -150,7 +153,7 @@ class Stage(NoFreshReads):
         client = Client()
         client.principal = Principal(who, Proof.CERTIFICATE)
 
-        def steps(held: list[bytes]) -> Steps[Result]:
+        def steps(held: Parts) -> Steps[Result]:
             for _ in range(cost // 100):
                 if held_bytes and not held:
                     held.append(_filling(held_bytes))

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import TypeVar
 
 from google.protobuf.message import Message
 
 from quorate.net.grpc.calls import Call, StreamHandler
+from quorate.net.grpc.chunked import ChunkedMessage
 from quorate.net.grpc.status import Code
 from quorate.net.principal import ANYBODY
 
@@ -41,8 +42,8 @@ class RecordedCall:
         self.send(message)
         self.finish()
 
-    def reply_in_parts(self, parts: Sequence[bytes]) -> None:
-        self.reply(b"".join(parts))
+    def reply_in_parts(self, message: ChunkedMessage) -> None:
+        self.reply(message.read_all())
 
     def fail(self, code: Code, message: str) -> None:
         if not self.is_over:

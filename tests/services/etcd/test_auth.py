@@ -9,6 +9,7 @@ from pathlib import Path
 import bcrypt
 import grpc
 import pytest
+from google.protobuf.message import Message
 
 from quorate.certificates import Authority
 from quorate.net.contexts import server_context
@@ -164,6 +165,46 @@ def test_a_forbidden_keep_alive_ends_the_call_after_the_answers_before_it(doors:
     assert stream.answer() == (8, 60)
     with pytest.raises(grpc.RpcError, match="permission denied"):
         stream.answer()
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        (pb.AuthUserRevokeRoleRequest(name="ann", role="ann"), "permission denied"),
+        (pb.AuthUserChangePasswordRequest(name="ann", password="other"), "invalid auth token"),
+        (pb.AuthUserDeleteRequest(name="ann"), "invalid auth token"),
+    ],
+)
+def test_a_keep_alive_stream_outlives_its_jwt_but_not_its_user(tmp_path: Path, change: Message, error: str) -> None:
+    key = tmp_path / "jwt.key"
+    key.write_bytes(b"k" * 32)
+    with serving(2, EtcdOptions(bcrypt_cost=4, auth_token=f"jwt,sign-method=HS256,priv-key={key},ttl=10m")) as doors:
+        nobody = Somebody(doors)
+        nobody.add_user("ann", (READWRITE, *A))
+        nobody.enable()
+        ann = nobody.log_in("ann", "secret")
+        ann.do(pb.LeaseGrantRequest(ID=7, TTL=6_000), pb.PutRequest(key=b"a/1", lease=7))
+        stream = KeepAlive(doors, token=ann.token)
+        stream.send(7)
+        assert stream.answer() == (7, 6_000)
+
+        group = doors.cluster.nodes[0].group
+        now_ms = group.now_ms
+        group.now_ms = lambda: now_ms() + 700_000  # type: ignore[method-assign]
+        wait_some_ticks(doors)
+        assert ann.ask(pb.RangeRequest(key=b"a/1")) is EtcdError.INVALID_TOKEN
+        nobody.log_in("root", "secret").do(pb.AuthRoleAddRequest(name="unrelated"))
+        stream.send(7)
+        assert stream.answer() == (7, 6_000)
+        late = KeepAlive(doors, token=ann.token)
+        late.send(7)
+        with pytest.raises(grpc.RpcError, match="invalid auth token"):
+            late.answer()
+
+        nobody.log_in("root", "secret").do(change)
+        stream.send(7)
+        with pytest.raises(grpc.RpcError, match=error):
+            stream.answer()
 
 
 def test_tokens_are_void_once_anything_about_their_user_is_other(nobody: Somebody) -> None:

@@ -373,7 +373,7 @@ def test_with_tls_clients_are_told_so(tmp_path: Path) -> None:
 def test_status(doors: Doors) -> None:
     doors.ask(PUT, pb.PutRequest(key=b"k", value=bytes(1000)), pb.PutResponse)
     status = doors.ask(STATUS, b"", pb.StatusResponse)
-    assert (status.version, status.leader) == ("3.5.21", status.header.member_id)
+    assert (status.version, status.leader) == ("3.5.33", status.header.member_id)
     assert (status.raftIndex, status.raftAppliedIndex, status.raftTerm) == (1, 1, 2)
     assert status.dbSize >= status.dbSizeInUse >= 1000
     assert (status.header.revision, list(status.errors), status.isLearner) == (2, [], False)

@@ -12,12 +12,14 @@ from quorate.services.etcd import etcd_pb2 as pb
 from quorate.services.etcd.auth import accounts
 from quorate.services.etcd.errors import EtcdError
 from quorate.services.etcd.long_reads import HELD_BYTES, NEW_COST, OF_A_CONNECTION, TAKE_TURNS, TURN_COST
+from quorate.services.etcd.parts import Parts
 from quorate.services.etcd.pieces import PIECE
 from quorate.services.etcd.readings import Reading
-from quorate.services.etcd.reads import ANSWERS_COST, MAX_WAITING_BYTES
+from quorate.services.etcd.reads import ANSWERS_COST, CLIENT_TIMEOUT_MS, MAX_WAITING_BYTES, VERSIONS_PER_MS
 from quorate.services.etcd.results import Result
 from quorate.services.steps import Steps
 from tests.services.etcd.door_stage import TIMEOUT_MS, Client, Stage
+from tests.services.etcd.store_helpers import put
 
 
 def test_one_barrier_for_all_reads_of_a_turn() -> None:
@@ -160,7 +162,7 @@ def test_a_read_waits_only_so_long_for_its_client_to_read() -> None:
     slow.reads = gone.reads = False
     stage.turn()
     stage.barriers[0](True)
-    stage.tick(TIMEOUT_MS - 1)
+    stage.tick(CLIENT_TIMEOUT_MS - 1)
     assert slow.told == []
     gone.is_over = True
     stage.tick(1)
@@ -319,7 +321,7 @@ def test_few_long_reads_of_a_connection_are_under_way() -> None:
     stage = Stage()
     begun: list[int] = []
 
-    def steps(number: int, parts: list[bytes]) -> Steps[Result]:
+    def steps(number: int, parts: Parts) -> Steps[Result]:
         begun.append(number)
         yield from [PIECE] * 20
         return Result(7, b"")
@@ -351,6 +353,17 @@ def test_a_long_read_whose_client_is_gone_is_given_up() -> None:
     assert not stage.turns
     assert stage.reads.outstanding() == 0
     assert stage.reads._waiting_bytes == 0
+
+
+def test_the_timeout_of_a_long_read_grows_with_the_store() -> None:
+    stage = Stage()
+    for number in range(10 * VERSIONS_PER_MS):
+        put(stage.store, b"%d" % number, b"")
+    client = stage.read_long(5 * TURN_COST, serializable=True)
+    stage.tick(TIMEOUT_MS + 9)
+    assert client.told == []
+    stage.tick(1)
+    assert client.told == [EtcdError.TIMEOUT.message]
 
 
 def test_a_node_that_stops_says_so_to_all_that_are_yet_to_be_answered() -> None:

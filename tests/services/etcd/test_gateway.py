@@ -299,3 +299,19 @@ def test_one_port_speaks_all_of_it_by_tls(tmp_path: Path) -> None:
         asked = [*curl, f"https://{server}{RANGE}", "-d", '{"key":"YQ=="}']
         said = subprocess.run(asked, capture_output=True, text=True, timeout=30, check=False)
         assert '"value":"Yg=="' in said.stdout and said.stdout.endswith("by HTTP/2"), said
+
+
+def test_the_response_fields_of_etcd_3_6() -> None:
+    with serving() as doors:
+        for _ in range(3):
+            doors.ask("/etcdserverpb.KV/Put", pb.PutRequest(key=b"k"), pb.PutResponse)
+        endpoint = f"127.0.0.1:{doors.cluster.nodes[0].door.port}"
+        _, status = answer(endpoint, "/v3/maintenance/status", "{}")
+        assert (status["storageVersion"], status["dbSizeQuota"], status["downgradeInfo"]) == ("3.5.0", str(2 << 30), {})
+        for asked, hashed in ((0, "4"), (2, "2")):
+            assert (
+                answer(endpoint, "/v3/maintenance/hashkv", json.dumps({"revision": asked}))[1]["hash_revision"]
+                == hashed
+            )
+        assert json.loads(ask(endpoint, "/v3/maintenance/snapshot", "{}").readline())["result"]["version"] == "3.5.0"
+        assert answer(endpoint, "/version")[1] == {"etcdserver": "3.5.33", "etcdcluster": "3.5.0", "storage": "3.5.0"}

@@ -174,12 +174,22 @@ def test_so_many_keep_alives_are_answered_in_a_turn(monkeypatch: pytest.MonkeyPa
     asyncio.run(run())
 
 
+def test_one_stream_can_renew_all_leases_in_one_burst(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keepalive, "MAX_UNANSWERED", 10)
+
+    async def run() -> None:
+        call, _ = Bench(leads=False).keep_alive(*range(1, LEASES + 1))
+        assert call.failure is None
+
+    asyncio.run(run())
+
+
 def test_a_node_holds_so_many_unanswered_keep_alives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keepalive, "MAX_UNANSWERED_OF_ALL", 10)
 
     async def run() -> None:
         bench = Bench(leads=False)
-        first, stream = bench.keep_alive(*range(1, 9))
+        first, stream = bench.keep_alive(*range(1, LEASES + 1), *range(1, 9))
         second, _ = bench.keep_alive(1, 2, 3)
         assert first.failure is None
         assert second.failure == (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")

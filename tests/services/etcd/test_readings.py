@@ -102,13 +102,13 @@ def test_it_begins_with_its_first_piece() -> None:
     assert reading.finish() == store.range(request)
 
 
-def test_large_values_make_small_pieces() -> None:
+def test_large_values_are_not_copied() -> None:
     store = Store()
     for number in range(20):
         put(store, b"k%02d" % number, bytes(1 << 20))
     reading = store.read(pb.RangeRequest(**ALL))
     reading.step(2 * PIECE)
-    assert reading.result is None and reading.size_bytes < 9 << 20
+    assert reading.size_bytes > 20 << 20 and reading.held_bytes < 64 << 10
 
 
 def test_a_reading_that_is_given_up_holds_nothing_back() -> None:

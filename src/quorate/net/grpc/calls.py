@@ -14,10 +14,11 @@ answered in one turn of the loop is written at the turn's end.  A handler may an
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
+from quorate.net.grpc.chunked import ChunkedMessage
 from quorate.net.grpc.status import Code
 from quorate.net.principal import Principal
 
@@ -50,8 +51,8 @@ class Call(Protocol):
         """Answer a unary call: one message, then OK."""
         ...
 
-    def reply_in_parts(self, parts: Sequence[bytes]) -> None:
-        """As `reply`, of a large message: it is copied once, not time and again."""
+    def reply_in_parts(self, message: ChunkedMessage) -> None:
+        """Like `reply`, for a message of any size. It is encoded and sent as the client reads it."""
         ...
 
     def fail(self, code: Code, message: str) -> None:

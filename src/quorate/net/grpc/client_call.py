@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from quorate.net.grpc.framing import IDENTITY, MessageDecoder, encode_message
+from quorate.net.grpc.framing import IDENTITY, MAX_MESSAGE_BYTES, MessageDecoder, encode_message
 from quorate.net.grpc.headers import code_of_http_status, decode_status_message, is_grpc, parse_status
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.net.http2.codes import ErrorCode
@@ -15,8 +15,6 @@ from quorate.net.http2.headers import Headers
 
 if TYPE_CHECKING:
     from quorate.net.grpc.client_connection import ClientConnection
-
-MAX_MESSAGE_BYTES: Final = 256 << 20
 
 
 class NotSentError(GrpcError):

@@ -14,6 +14,8 @@ from quorate.net.grpc.status import Code, GrpcError
 
 PREFIX: Final = Struct(">BI")
 PREFIX_BYTES: Final = PREFIX.size
+MAX_MESSAGE_BYTES: Final = (1 << 32) - 1
+"""The largest length that the prefix can express."""
 _SHORT_PREFIXES: Final = tuple(PREFIX.pack(0, size) for size in range(256))
 """Most answers are as short."""
 IDENTITY: Final = "identity"

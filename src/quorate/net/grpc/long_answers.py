@@ -1,66 +1,76 @@
-"""Answers of megabytes: they leave a piece at a time, as their client reads them.
+"""Sends large unary responses under flow control, a few chunks per iteration of the event loop.
 
-At once they would fill the socket and stop the loop for a while, however large the client's windows are.
+Sent at once, they would fill the socket and stall the loop, however large the client's windows are.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Sequence
 from typing import Final
 
-from quorate.net.grpc.request import OK_TRAILERS
+from quorate.net.grpc.chunked import CHUNK_BYTES, ChunkedMessage
+from quorate.net.grpc.request import OK_TRAILERS, trailers
+from quorate.net.grpc.status import GrpcError
 from quorate.net.http2.connection import Connection
 
-SENT_AT_ONCE_BYTES: Final = 512 << 10
-"""In one turn of the loop."""
-JOINED_BYTES: Final = 64 << 10
-"""Parts may be small."""
+CHUNKS_AT_ONCE: Final = 8
+"""Per connection and loop iteration."""
+SENT_AT_ONCE_BYTES: Final = CHUNKS_AT_ONCE * CHUNK_BYTES
 
 
 class LongAnswers:
-    """Those of one connection."""
+    """The large responses of one connection. They take turns, so a short one does not wait for a long one."""
 
     def __init__(self, http2: Connection) -> None:
-        self.size_bytes = 0
-        """Of all that HTTP/2 has not been given yet."""
+        self.count = 0
+        self.largest_bytes = 0
+        """Memory held by the response that holds the most."""
+        self.other_bytes = 0
+        """Memory held by all other responses. Only this counts as the connection's backlog: one response of any size
+        must not block the other calls of its connection."""
         self._http2 = http2
-        self._parts: dict[int, deque[bytes]] = {}
-        """By stream."""
+        self._messages: dict[int, ChunkedMessage] = {}
+        """By stream id, in the order of their next turns."""
 
-    def add(self, stream_id: int, parts: Sequence[bytes], size_bytes: int) -> None:
-        """The rest of a stream, but for its trailers."""
-        assert size_bytes, "a message has a prefix, and a long one more"
-        self._parts[stream_id] = deque(parts)
-        self.size_bytes += size_bytes
+    def add(self, stream_id: int, message: ChunkedMessage) -> None:
+        """Send `message` and then the trailers. The headers and the message's prefix were already sent."""
+        self._messages[stream_id] = message
+        self._account(message)
 
     def drop(self, stream_id: int) -> None:
-        """The stream was reset."""
-        parts = self._parts.pop(stream_id, None)
-        if parts is not None:
-            self.size_bytes -= sum(map(len, parts))
+        """Forget the response of a stream that was reset. The next `send` updates the counts."""
+        self._messages.pop(stream_id, None)
+
+    def clear(self) -> None:
+        self._messages.clear()
 
     def send(self) -> bool:
-        """More of them, the first one first, as far as windows are open.  True where the next turn may go on."""
-        room = SENT_AT_ONCE_BYTES
-        for stream_id, parts in list(self._parts.items()):
-            while parts and room > 0 and not self._http2.queued_bytes(stream_id):
-                piece = _take(parts)
-                self._http2.send_data(stream_id, piece, False)
-                self.size_bytes -= len(piece)
-                room -= len(piece)
-            if not parts:
-                del self._parts[stream_id]
-                self._http2.send_headers(stream_id, OK_TRAILERS, True)
-            if room <= 0:
-                return True
-        return False
+        """Send more chunks, as far as the windows allow. Return True if the next loop iteration should continue."""
+        room = CHUNKS_AT_ONCE
+        for stream_id in list(self._messages):
+            if room and not self._http2.queued_bytes(stream_id):
+                room = self._send_chunks(stream_id, room)
+        self.count = self.largest_bytes = self.other_bytes = 0
+        for message in self._messages.values():
+            self._account(message)
+        return not room
 
+    def _send_chunks(self, stream_id: int, room: int) -> int:
+        """Send up to `room` chunks of one response, and return the room that is left."""
+        http2, message = self._http2, self._messages.pop(stream_id)
+        try:
+            while room and message.size_bytes and not http2.queued_bytes(stream_id):
+                http2.send_data(stream_id, message.read_chunk(), False)
+                room -= 1
+        except GrpcError as error:
+            http2.send_headers(stream_id, trailers(error.code, error.message), True)
+            return room
+        if message.size_bytes:
+            self._messages[stream_id] = message
+        else:
+            http2.send_headers(stream_id, OK_TRAILERS, True)
+        return room
 
-def _take(parts: deque[bytes]) -> bytes:
-    taken = []
-    size_bytes = 0
-    while parts and size_bytes < JOINED_BYTES:
-        taken.append(parts.popleft())
-        size_bytes += len(taken[-1])
-    return b"".join(taken)
+    def _account(self, message: ChunkedMessage) -> None:
+        self.count += 1
+        self.other_bytes += min(message.held_bytes, self.largest_bytes)
+        self.largest_bytes = max(message.held_bytes, self.largest_bytes)

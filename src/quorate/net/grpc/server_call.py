@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from quorate.net.grpc.calls import Call, StreamHandler
+from quorate.net.grpc.chunked import ChunkedMessage
 from quorate.net.grpc.framing import MessageDecoder
 from quorate.net.grpc.request import RequestHead
 from quorate.net.grpc.status import Code
@@ -72,9 +73,9 @@ class ServerCall:
         if self.connection is not None:
             self.connection.reply(self, message)
 
-    def reply_in_parts(self, parts: Sequence[bytes]) -> None:
+    def reply_in_parts(self, message: ChunkedMessage) -> None:
         if self.connection is not None:
-            self.connection.reply_in_parts(self, parts)
+            self.connection.reply_in_parts(self, message)
 
     def fail(self, code: Code, message: str) -> None:
         if self.connection is not None:

@@ -11,8 +11,9 @@ What a client can make the server hold is bounded on every side:
 - Compressed requests: they are decompressed as far as the same bounds allow, and some in each turn of the loop
   (`server.MAX_INFLATED_BYTES`); the rest waits as it came, for which there is no more credit.
 - Messages of which only a part has come: beyond `MAX_PARTIAL_BYTES` the call that adds one more part is ended.
-- Unary answers that the client has asked for and does not take: beyond `max_unread_bytes` further requests wait, or are
-  refused where they are streams, and services let answers wait that they have yet to make (`Call.must_wait`).
+- Unary answers that the client has asked for and does not take: beyond `max_unread_bytes` further unary requests wait,
+  and services let answers wait that they have yet to make (`Call.must_wait`).  A `ChunkedMessage` counts with the
+  memory that it holds, not with its size.
 - Streamed answers: a service pauses at `low_water_bytes` of each call and `max_unread_bytes` of all that is unsent
   (`Call.unsent_bytes`).  Where it does not, and what it sent in excess comes to `max_unread_bytes`, the client is cut
   off.
@@ -28,11 +29,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Final, cast
 
 from quorate.net.grpc.calls import Call, Streaming, Unary
+from quorate.net.grpc.chunked import ChunkedMessage
 from quorate.net.grpc.framing import IDENTITY, PREFIX, PREFIX_BYTES, MessageDecoder, encode_message
 from quorate.net.grpc.lingering import Lingering
 from quorate.net.grpc.long_answers import LongAnswers
@@ -70,7 +72,7 @@ _log = logging.getLogger(__name__)
 MAX_HELD_BYTES: Final = 16 << 20
 MAX_HEADERS_BYTES: Final = 16 << 20
 """A client that has its 10,000 watches open sends some 300 bytes with each."""
-MAX_PARTIAL_BYTES: Final = 64 << 20
+MAX_PARTIAL_BYTES: Final = 128 << 20
 """More than for whole requests: no credit can be withheld here, because then none of the messages might ever be whole,
 and honest clients send many large ones side by side, a frame of each in turn."""
 CALL_BYTES: Final = 500
@@ -203,6 +205,7 @@ class ServerConnection(asyncio.Protocol):
         self._server.turns.forget(self)
         self._server.unsent.note(self, 0)
         self._postponed.clear()
+        self._long_answers.clear()
         self._no_calls.close()
         self._cancel_all()
 
@@ -293,9 +296,6 @@ class ServerConnection(asyncio.Protocol):
             self._part(call, data, event.end_stream)
 
     def _open(self, call: ServerCall, method: Streaming) -> None:
-        if self._unsent_bytes > self._server.options.max_unread_bytes:
-            self.fail(call, Code.RESOURCE_EXHAUSTED, "too many answers on this connection are not read")
-            return
         handler = method.open(call)
         if call.is_over:
             # It was ended from within `open`, when there was no handler to be told.
@@ -435,13 +435,13 @@ class ServerConnection(asyncio.Protocol):
         self._unsent_bytes += len(message)
         self._end(call)
 
-    def reply_in_parts(self, call: ServerCall, parts: Sequence[bytes]) -> None:
-        http2, stream_id = self._http2, call.stream_id
-        size_bytes = sum(map(len, parts))
+    def reply_in_parts(self, call: ServerCall, message: ChunkedMessage) -> None:
+        http2, stream_id, long_answers = self._http2, call.stream_id, self._long_answers
         http2.send_headers(stream_id, RESPONSE_HEADERS, False)
-        http2.send_data(stream_id, PREFIX.pack(0, size_bytes), False)
-        self._long_answers.add(stream_id, parts, size_bytes)
-        self._unsent_bytes += size_bytes
+        http2.send_data(stream_id, PREFIX.pack(0, message.size_bytes), False)
+        before_bytes = long_answers.other_bytes
+        long_answers.add(stream_id, message)
+        self._unsent_bytes += long_answers.other_bytes - before_bytes
         self._end(call)
 
     def fail(self, call: ServerCall, code: Code, message: str) -> None:
@@ -552,8 +552,8 @@ class ServerConnection(asyncio.Protocol):
         if self._is_leaving:
             self._end_streams()
         if not self._paused or http2.has_failed:
-            if self._long_answers.size_bytes and self._long_answers.send():
-                self._schedule()
+            if self._long_answers.count:
+                self._send_long_answers()
             output = http2.take_output()
             if output:
                 self._server.counters.sent_bytes += len(output)
@@ -563,12 +563,21 @@ class ServerConnection(asyncio.Protocol):
                 return
             self._settle(transport)
         held_bytes = self._partial_bytes + self._headers_bytes + CALL_BYTES * len(self._calls)
-        held_bytes = self._unsent_bytes + (held_bytes if held_bytes > LITTLE_BYTES else 0)
+        if held_bytes <= LITTLE_BYTES:
+            held_bytes = 0
+        held_bytes += self._unsent_bytes + self._long_answers.largest_bytes
         if held_bytes or self._is_noted:
             self._is_noted = held_bytes > 0
             self._server.unsent.note(self, held_bytes)
         if self._excess_bytes > self._server.options.max_unread_bytes:
             self._cut_off(f"it has not read {self._excess_bytes} bytes")
+
+    def _send_long_answers(self) -> None:
+        # Streamed responses go first. A large response fills the socket at every flush, and would starve them.
+        if self._holding_back:
+            self._let_go_on()
+        if self._long_answers.send():
+            self._schedule()
 
     def _give_credit(self) -> None:
         if self._credit_bytes:
@@ -587,7 +596,7 @@ class ServerConnection(asyncio.Protocol):
     def _settle(self, transport: asyncio.Transport) -> None:
         """What could be written is: who may go on?"""
         http2 = self._http2
-        self._unsent_bytes = http2.queued_total() + self._long_answers.size_bytes
+        self._unsent_bytes = http2.queued_total() + self._long_answers.other_bytes
         if self._paused:
             self._unsent_bytes += transport.get_write_buffer_size()
         if self._sending:

@@ -14,6 +14,7 @@ from typing import Final, TypeAlias
 from quorate.services.etcd import etcd_pb2 as pb
 from quorate.services.etcd.encoding import bytes_field, bytes_head, integer_field
 from quorate.services.etcd.keyspace import Keyspace
+from quorate.services.etcd.parts import Parts
 from quorate.services.etcd.pieces import PIECE
 from quorate.services.etcd.reading import answer_key, encode, read_range
 from quorate.services.etcd.versions import Version
@@ -89,7 +90,7 @@ class Answer:
     """That the ranges in it are of; None where there are none."""
 
 
-def write(keyspace: Keyspace, answer: Answer, parts: list[bytes]) -> Steps[int]:
+def write(keyspace: Keyspace, answer: Answer, parts: Parts) -> Steps[int]:
     """Append the response's fields but for its header; returns how many bytes they are."""
     content = answer.content
     if isinstance(content, Changed):
@@ -97,7 +98,7 @@ def write(keyspace: Keyspace, answer: Answer, parts: list[bytes]) -> Steps[int]:
     return (yield from _Writer(keyspace, answer, parts).write(content))
 
 
-def _write_changed(keyspace: Keyspace, answer: Answer, step: Changed, parts: list[bytes]) -> Steps[int]:
+def _write_changed(keyspace: Keyspace, answer: Answer, step: Changed, parts: Parts) -> Steps[int]:
     parts.append(step.fields)
     size_bytes = len(step.fields) + (yield from encode(step.number, step.previous, False, parts))
     for keys in batches(step.deleted, PIECE):
@@ -109,7 +110,7 @@ def _write_changed(keyspace: Keyspace, answer: Answer, step: Changed, parts: lis
 class _Writer:
     """Writes a transaction's response."""
 
-    def __init__(self, keyspace: Keyspace, answer: Answer, parts: list[bytes]) -> None:
+    def __init__(self, keyspace: Keyspace, answer: Answer, parts: Parts) -> None:
         self._keyspace = keyspace
         self._answer = answer
         self._parts = parts

@@ -6,7 +6,7 @@ Reads and writes are logged only if `audit.requests` asks for them; otherwise th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -16,6 +16,7 @@ from typing import Any, Final, TypeAlias
 from google.protobuf.message import DecodeError
 
 from quorate.net.grpc.calls import Call, Method, StreamHandler, Streaming, Unary
+from quorate.net.grpc.chunked import ChunkedMessage
 from quorate.net.grpc.status import Code
 from quorate.net.principal import Principal, Proof
 from quorate.services.etcd import etcd_pb2 as pb
@@ -127,9 +128,9 @@ class _Noted:
         self.note("ok")
         self._call.reply(message)
 
-    def reply_in_parts(self, parts: Sequence[bytes]) -> None:
+    def reply_in_parts(self, message: ChunkedMessage) -> None:
         self.note("ok")
-        self._call.reply_in_parts(parts)
+        self._call.reply_in_parts(message)
 
     def fail(self, code: Code, message: str) -> None:
         self.note(message)

@@ -89,7 +89,7 @@ class EtcdDoor:
         self._passwords = Passwords(options.bcrypt_cost, group.random)
         # As etcd: the option, and two election timeouts.
         timeout_ms = options.request_timeout_ms + config.margin_ms
-        self._reads = Reads(group, self._header, self._callers, timeout_ms, self._schedule_turn)
+        self._reads = Reads(store, group, self._header, self._callers, timeout_ms, self._schedule_turn)
         self._submissions = Submissions(
             group,
             self._header,
@@ -117,7 +117,7 @@ class EtcdDoor:
             store, group, self._submissions, self._header, config.figures, ETCD_VERSION, options.quota_bytes
         )
         pages = Pages(group, ETCD_VERSION, self._maintenance.alarms, self._read_nothing, self._metrics.render)
-        gateway = Gateway(methods, pages.by_path(), max_message_bytes)
+        gateway = Gateway(methods, pages.by_path(), max_message_bytes, options.max_txn_ops)
         http = HttpOptions(
             max_connections=config.max_connections,
             max_body_bytes=2 * max_message_bytes,  # base64 and names

@@ -33,6 +33,11 @@ def varint(number: int) -> bytes:
     return bytes(encoded)
 
 
+def varint_size(number: int) -> int:
+    """Return `len(varint(number))`."""
+    return 10 if number < 0 else (number.bit_length() + 6) // 7 or 1
+
+
 def integer_field(number: int, value: int) -> bytes:
     """A field of an integer type or a bool; nothing for 0."""
     return _ONE_BYTE[number << 3] + varint(value) if value else b""

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from google.protobuf.message import Message
 
 from quorate.net.grpc.calls import Call, Method, Streaming, Unary
+from quorate.net.grpc.chunked import ChunkedMessage
 from quorate.net.grpc.status import Code
 from quorate.net.principal import Principal
 from quorate.services.etcd import etcd_pb2 as pb
@@ -95,8 +96,8 @@ class _Inner:
     def reply(self, message: bytes) -> None:
         self.is_over = True
 
-    def reply_in_parts(self, parts: Sequence[bytes]) -> None:
-        self.reply(b"".join(parts))
+    def reply_in_parts(self, message: ChunkedMessage) -> None:
+        self.reply(message.read_all())
 
     def fail(self, code: Code, message: str) -> None:
         self.is_over = True

@@ -5,7 +5,8 @@ which the first few take turns: so nobody waits for one that is much longer than
 within their time however many there are behind.  Of one connection a few are under way, of the longer ones a single
 one, and the others wait for those.  Whose call is over, reset or past its deadline is read no more.
 
-What is made of an answer is held until it is whole.  Where much is held already, only the first one of the queue goes
+The parts of a response are held until it is complete, because gRPC sends the length first.  Most parts of a large
+response are only references (`parts`).  Where much is held already, only the first one of the queue goes
 on; whatever is new either ends in a step or gives back what it holds, and joins the queue.  Nothing is begun for a
 client that should first read what it was answered.
 """
@@ -19,6 +20,7 @@ from itertools import chain
 from typing import Final
 
 from quorate.net.grpc.calls import Call
+from quorate.net.grpc.framing import MAX_MESSAGE_BYTES
 from quorate.services.etcd.errors import EtcdError
 from quorate.services.etcd.readings import Reading
 
@@ -33,8 +35,11 @@ GIVEN_UP_COST: Final = 250
 """Of a read whose call is over: to give back what it holds, which may be lists of a million keys."""
 HELD_BYTES: Final = 64 << 20
 """By answers that are half made, before no new one is begun."""
-MAX_ANSWER_BYTES: Final = 128 << 20
-"""A larger one is given up."""
+MAX_HELD_BY_ONE_BYTES: Final = 128 << 20
+"""The memory limit for one response: references to about 14 million keys. The default quota holds 8 million, so only
+a transaction that reads the same keys repeatedly can reach it."""
+MAX_BODY_BYTES: Final = MAX_MESSAGE_BYTES - (1 << 20)
+"""A gRPC message cannot be larger. The margin is for the header and the lengths of nested responses."""
 
 
 class LongRead:
@@ -130,7 +135,7 @@ class LongReads:
         return self._gate_of_long if read.is_long else self._gate
 
     def _begin(self, read: LongRead) -> None:
-        self._held_bytes += read.reading.size_bytes
+        self._held_bytes += read.reading.held_bytes
         if read.is_long:
             self._old.append(read)
         else:
@@ -159,7 +164,7 @@ class LongReads:
             if read.has_ended:
                 continue
             if self._held_bytes > HELD_BYTES:
-                self._held_bytes -= read.reading.size_bytes
+                self._held_bytes -= read.reading.held_bytes
                 read.reading.start_over()
                 self._old.append(read)
             elif read.cost > NEW_COST:
@@ -177,7 +182,7 @@ class LongReads:
 
     def _step(self, read: LongRead, max_cost: int) -> int:
         """Go on with one, and end it if that was all; what it cost."""
-        reading, before_bytes = read.reading, read.reading.size_bytes
+        reading, before_bytes = read.reading, read.reading.held_bytes
         if read.call.is_over:
             cost = GIVEN_UP_COST if reading.has_begun else 1
         elif not reading.has_begun and self._puts_off(read):
@@ -186,14 +191,14 @@ class LongReads:
         else:
             cost = reading.step(max_cost)
         read.cost += cost
-        if reading.size_bytes > MAX_ANSWER_BYTES:
+        if reading.held_bytes > MAX_HELD_BY_ONE_BYTES or reading.size_bytes > MAX_BODY_BYTES:
             read.call.fail(*EtcdError.ANSWER_TOO_LARGE.value)
         if reading.result is not None or read.call.is_over:
             self._held_bytes -= before_bytes
             self._end(read)
             self._leave(read)
         else:
-            self._held_bytes += reading.size_bytes - before_bytes
+            self._held_bytes += reading.held_bytes - before_bytes
         return cost
 
     def tick(self, now_ms: int) -> None:

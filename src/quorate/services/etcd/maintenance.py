@@ -31,12 +31,14 @@ from quorate.services.etcd.store import Store
 from quorate.services.interface import Cluster, Group, NotDone, WhyNot
 from quorate.services.steps import Steps
 
-ETCD_VERSION: Final = "3.5.21"
-"""The release of etcd whose calls and words are spoken here; clients choose by it what they may ask for.
+ETCD_VERSION: Final = "3.5.33"
+"""The etcd release whose behavior and error messages this service follows. Clients enable features based on it.
 
-Kubernetes' API server asks for progress of its watches from 3.5.13 on (`feature_support_checker.go`): earlier ones
-answered too soon.
+kubeadm 1.34 rejects versions before 3.5.24. From 3.5.13 on, kube-apiserver serves consistent reads from its cache and
+relies on watch progress requests for that (`feature_support_checker.go`).
 """
+STORAGE_VERSION: Final = "3.5.0"
+"""The schema version of the database file that Snapshot returns."""
 BLOB_BYTES: Final = 64 << 10
 """Of a snapshot in one message: many clients take none of more than 4 MiB."""
 PATIENCE_S: Final = 60.0
@@ -113,6 +115,9 @@ class Maintenance:
             raftTerm=self._header.term,
             isLearner=self._group.node_id in described["learners"],
             errors=errors,
+            storageVersion=STORAGE_VERSION,
+            dbSizeQuota=self._store.quota_bytes,
+            downgradeInfo=pb.DowngradeInfo(enabled=False),
         )
         call.reply(answer.SerializeToString())
 
@@ -207,10 +212,12 @@ class Maintenance:
                 try:
                     sent_bytes = writer.size_bytes - left_bytes
                     async with asyncio.timeout_at(began_s + PATIENCE_S + sent_bytes / SLOWEST_BYTES_PER_S):
-                        await client.send(pb.SnapshotResponse(remaining_bytes=left_bytes, blob=blob))
+                        await client.send(
+                            pb.SnapshotResponse(remaining_bytes=left_bytes, blob=blob, version=STORAGE_VERSION)
+                        )
                 except TimeoutError:
                     raise Failed.of(EtcdError.TIMEOUT) from None
-        await client.send(pb.SnapshotResponse(blob=digest.digest()))
+        await client.send(pb.SnapshotResponse(blob=digest.digest(), version=STORAGE_VERSION))
 
     async def _hash(self, client: Client, request: pb.HashRequest) -> pb.HashResponse:
         with self._export() as export:
@@ -223,9 +230,10 @@ class Maintenance:
             error = revision_error(request.revision, export.revision, compacted_revision)
             if error is not None:
                 raise Failed.of(error)
-            total = await self._finish(hash_changes(export, request.revision or export.revision))
+            revision = request.revision or export.revision
+            total = await self._finish(hash_changes(export, revision))
         header = self._header.message(export.revision)
-        return pb.HashKVResponse(header=header, hash=total, compact_revision=compacted_revision)
+        return pb.HashKVResponse(header=header, hash=total, compact_revision=compacted_revision, hash_revision=revision)
 
     async def _finish(self, steps: Steps[T]) -> T:
         while True:

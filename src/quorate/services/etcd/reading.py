@@ -9,19 +9,22 @@ best of each piece is kept, and the best of those are found without sorting the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from heapq import merge
 from itertools import islice
 from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Final
 
+from quorate.net.grpc.chunked import CHUNK_BYTES, DeferredPart
 from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.encoding import integer_field, varint
+from quorate.services.etcd.encoding import bytes_head, integer_field, varint, varint_size
 from quorate.services.etcd.errors import EtcdError
 from quorate.services.etcd.keyspace import LAST_REVISION, Keyspace
+from quorate.services.etcd.parts import Parts
 from quorate.services.etcd.pieces import PIECE
-from quorate.services.etcd.versions import Version, encode_key_value, encode_without_value
+from quorate.services.etcd.versions import Version, encode_key_value, encode_without_value, encoded_size
 from quorate.services.etcd.views import View
 from quorate.services.steps import Steps, batches
 
@@ -59,7 +62,7 @@ def revision_error(revision: int, current_revision: int, compacted_revision: int
     return None
 
 
-def read_range(view: View, request: pb.RangeRequest, parts: list[bytes]) -> Steps[int]:
+def read_range(view: View, request: pb.RangeRequest, parts: Parts) -> Steps[int]:
     """Append the response's fields but for its header; returns how many bytes they are.
 
     The view is of the revision that the request names.
@@ -101,13 +104,13 @@ def read_few(keyspace: Keyspace, request: pb.RangeRequest) -> bytes | None:
     return encoded + integer_field(3, len(keys) < count) + integer_field(4, count)
 
 
-def answer_key(request: pb.RangeRequest, versions: list[Version], parts: list[bytes]) -> Steps[int]:
+def answer_key(request: pb.RangeRequest, versions: list[Version], parts: Parts) -> Steps[int]:
     """As `read_range`, of one key: what it was, if it was there."""
     wanted = list(filter(_filter(request), versions)) if versions and _has_filter(request) else versions
     return _answer(request, wanted, len(versions), False, parts)
 
 
-def _read_all(view: View, request: pb.RangeRequest, parts: list[bytes]) -> Steps[int]:
+def _read_all(view: View, request: pb.RangeRequest, parts: Parts) -> Steps[int]:
     """Of a range of which nothing is left out, and whose keys are in order.
 
     There is no list of all versions: each run of the garbage collector would look at every one.  Tuples of them it
@@ -129,9 +132,7 @@ def _read_all(view: View, request: pb.RangeRequest, parts: list[bytes]) -> Steps
     return size_bytes + len(parts[-1])
 
 
-def _answer(
-    request: pb.RangeRequest, versions: list[Version], count: int, more: bool, parts: list[bytes]
-) -> Steps[int]:
+def _answer(request: pb.RangeRequest, versions: list[Version], count: int, more: bool, parts: Parts) -> Steps[int]:
     size_bytes = 0
     if not request.count_only:
         size_bytes = yield from encode(2, versions, request.keys_only, parts)
@@ -139,20 +140,61 @@ def _answer(
     return size_bytes + len(parts[-1])
 
 
-def encode(number: int, versions: Sequence[Version], keys_only: bool, parts: list[bytes]) -> Steps[int]:
+def encode(number: int, versions: Sequence[Version], keys_only: bool, parts: Parts) -> Steps[int]:
     """Append key-values as fields of this number; returns how many bytes they are."""
     encode_version = encode_without_value if keys_only else encode_key_value
     tag = bytes((number << 3 | 2,))
     total_bytes = cost = 0
     for start in range(0, len(versions), ENCODED_AT_ONCE):
-        part = _encode(tag, versions[start : start + ENCODED_AT_ONCE], encode_version)
+        batch = versions[start : start + ENCODED_AT_ONCE]
+        if parts.room_bytes < (0 if keys_only else sum([len(version.value) for version in batch])):
+            return total_bytes + (yield from _defer(number, islice(versions, start, None), keys_only, parts))
+        part = _encode(tag, batch, encode_version)
         parts.append(part)
+        parts.room_bytes -= len(part)
         total_bytes += len(part)
         cost += ENCODED_AT_ONCE + len(part) // BYTES_PER_COST
         if cost >= PIECE:
             yield cost
             cost = 0
     return total_bytes
+
+
+def _defer(number: int, versions: Iterable[Version], keys_only: bool, parts: Parts) -> Steps[int]:
+    """Like `encode`, but append parts that refer to the versions instead of copying them.
+
+    Versions are immutable, so the parts stay valid after later writes and compactions.
+    """
+    tag = bytes((number << 3 | 2,))
+    encode_version = encode_without_value if keys_only else encode_key_value
+    total_bytes = 0
+    for batch in batches(versions, PIECE):
+        start = part_bytes = 0
+        for end, version in enumerate(batch, 1):
+            size = encoded_size(version, keys_only)
+            field_bytes = 1 + varint_size(size) + size
+            total_bytes += field_bytes
+            # A large value is sent straight from the store. It is the last field of its KeyValue.
+            value = b"" if keys_only or len(version.value) < CHUNK_BYTES else version.value
+            part_bytes += field_bytes - len(value)
+            if value or part_bytes >= CHUNK_BYTES or end == len(batch):
+                some = tuple(batch[start:end])
+                encode_part = (
+                    partial(_encode_up_to_value, tag, some) if value else partial(_encode, tag, some, encode_version)
+                )
+                parts.append(DeferredPart(encode_part, part_bytes, len(some)))
+                if value:
+                    parts.append(memoryview(value))
+                start, part_bytes = end, 0
+        yield len(batch)
+    return total_bytes
+
+
+def _encode_up_to_value(tag: bytes, versions: Sequence[Version]) -> bytes:
+    """Encode key-values, and stop before the content of the last value."""
+    last = versions[-1]
+    head = encode_without_value(last) + bytes_head(5, len(last.value))
+    return _encode(tag, versions[:-1], encode_key_value) + tag + varint(len(head) + len(last.value)) + head
 
 
 def _encode(tag: bytes, versions: Sequence[Version], encode_version: Callable[[Version], bytes]) -> bytes:

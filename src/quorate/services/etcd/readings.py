@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from weakref import WeakSet
 
+from quorate.net.grpc.chunked import encode_part, held_bytes_of
+from quorate.services.etcd.parts import Parts
 from quorate.services.etcd.pieces import PIECE
 from quorate.services.etcd.results import Result
 from quorate.services.steps import Steps
@@ -40,9 +42,9 @@ class Pins:
 class Reading:
     """An answer under way.  What it costs before its first step is its request."""
 
-    __slots__ = ("_begin", "_measured", "_steps", "expected_cost", "parts", "result", "size_bytes")
+    __slots__ = ("_begin", "_measured", "_steps", "expected_cost", "held_bytes", "parts", "result", "size_bytes")
 
-    def __init__(self, begin: Callable[[list[bytes]], Steps[Result]], expected_cost: int = 0) -> None:
+    def __init__(self, begin: Callable[[Parts], Steps[Result]], expected_cost: int = 0) -> None:
         """`expected_cost`: about, where it is known; at least so much."""
         self._begin = begin
         """Makes the steps.  They put the fields of the answer into the list, and return a result without a body."""
@@ -53,12 +55,14 @@ class Reading:
 
     def start_over(self) -> None:
         """Hold nothing until the next step."""
-        self.parts: list[bytes] = []
+        self.parts = Parts()
         self._steps: Steps[Result] | None = None
         self._measured = 0
         """So many of the parts are in `size_bytes`."""
         self.size_bytes = 0
-        """Held by what is made so far."""
+        """The encoded size of the parts so far."""
+        self.held_bytes = 0
+        """The memory that these parts occupy. For a large response it is far less than `size_bytes`."""
 
     @property
     def has_begun(self) -> bool:
@@ -77,7 +81,9 @@ class Reading:
             self.result = end.value
             del self._begin  # which may hold a pin
             cost += 1 + len(self.parts) - self._measured
-        self.size_bytes += sum(map(len, self.parts[self._measured :]))
+        new = self.parts[self._measured :]
+        self.size_bytes += sum(map(len, new))
+        self.held_bytes += sum(map(held_bytes_of, new))
         self._measured = len(self.parts)
         return cost
 
@@ -85,4 +91,4 @@ class Reading:
         """All that is left, at once; with its body."""
         while self.result is None:
             self.step(PIECE)
-        return Result(self.result.revision, b"".join(self.parts), self.result.error)
+        return Result(self.result.revision, b"".join(map(encode_part, self.parts)), self.result.error)

@@ -16,15 +16,19 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any, Final, TypeAlias
+from weakref import WeakKeyDictionary
 
 from quorate.net.grpc.calls import Call
+from quorate.net.grpc.chunked import ChunkedMessage
 from quorate.services.etcd.auth.callers import Callers
 from quorate.services.etcd.errors import EtcdError, Refusal
 from quorate.services.etcd.header import HeaderWriter
-from quorate.services.etcd.long_reads import LongRead, LongReads
+from quorate.services.etcd.long_reads import MAX_BODY_BYTES, LongRead, LongReads
+from quorate.services.etcd.parts import ENCODED_BYTES
 from quorate.services.etcd.pieces import PIECE
 from quorate.services.etcd.readings import Reading
 from quorate.services.etcd.results import Result
+from quorate.services.etcd.store import Store
 from quorate.services.interface import Group
 
 ANSWERS_COST: Final = 2_000
@@ -38,6 +42,11 @@ MAX_PATIENT_BYTES: Final = MAX_WAITING_BYTES // 2
 """Beyond it, no read waits for its own client or connection: the rest is for those of others."""
 READ_OVERHEAD_BYTES: Final = 1 << 10
 """Charged for each read beside its request: its call and its stream."""
+VERSIONS_PER_MS: Final = 10
+"""A long read gets an extra millisecond for this many stored versions, so that the request timeout does not limit the
+size of a range. Reading is about 30 times faster than this."""
+CLIENT_TIMEOUT_MS: Final = 300_000
+"""How long a read waits for its client to receive the earlier responses of the connection."""
 
 Reader: TypeAlias = Callable[[Any], "Result | Reading | None"]
 """None: the call is answered elsewhere.  Raises Refusal."""
@@ -60,8 +69,15 @@ class Reads:
     """Answers reads, at once or behind a barrier."""
 
     def __init__(
-        self, group: Group, header: HeaderWriter, callers: Callers, timeout_ms: int, schedule: Callable[[], None]
+        self,
+        store: Store,
+        group: Group,
+        header: HeaderWriter,
+        callers: Callers,
+        timeout_ms: int,
+        schedule: Callable[[], None],
     ) -> None:
+        self._store = store
         self._group = group
         self._header = header
         self._callers = callers
@@ -81,6 +97,8 @@ class Reads:
         self._long = LongReads(self._end_long, self._puts_off)
         self._begun: dict[LongRead, tuple[Read, int | None]] = {}
         """Those in `_long`, as they came; and `Accounts.changes` when a user's right was looked at."""
+        self._sending: WeakKeyDictionary[ChunkedMessage, int] = WeakKeyDictionary()
+        """Responses that refer to stored versions -> `Store.released_bytes` when they were built."""
         self._room = ANSWERS_COST
         """Left of this turn."""
         self._waiting_bytes = 0
@@ -169,7 +187,7 @@ class Reads:
             if self._waiting_bytes > MAX_PATIENT_BYTES:
                 self._refuse(call, charged)
             else:
-                self._unread[call] = (each, deadline_ms)
+                self._wait_for_client(each, deadline_ms)
             return
         try:
             if self._accounts.enabled:
@@ -187,7 +205,8 @@ class Reads:
             else:
                 self._room -= result.step(PIECE + 2 * result.expected_cost)
             if result.result is None:
-                long = LongRead(call, result, charged, deadline_ms)
+                extra_ms = self._store.version_count // VERSIONS_PER_MS
+                long = LongRead(call, result, charged, deadline_ms + extra_ms)
                 if self._waiting_bytes > MAX_PATIENT_BYTES and not self._long.has_room(long):
                     self._refuse(call, charged)
                     return
@@ -195,6 +214,10 @@ class Reads:
                 self._begun[long] = each, self._accounts.changes if is_judged else None
                 self._long.add(long)
                 self._schedule()
+                return
+            if result.size_bytes > ENCODED_BYTES and result.result.error is None:
+                self._waiting_bytes -= charged
+                self._reply_in_parts(call, result.result.revision, result)
                 return
             result = result.finish()
         self._waiting_bytes -= charged
@@ -229,8 +252,13 @@ class Reads:
         """Its client has read."""
         unread = self._unread.pop(call, None)
         if unread is not None:
-            read, deadline_ms = unread
-            self._later((read,), deadline_ms)
+            self._later((unread[0],), self._deadline_ms())
+
+    def _wait_for_client(self, read: Read, deadline_ms: int) -> None:
+        # The response to a write keeps its short deadline, because it pins a revision while it waits.
+        if not isinstance(read[1], Reading):
+            deadline_ms = self._group.now_ms() + CLIENT_TIMEOUT_MS
+        self._unread[read[0]] = (read, deadline_ms)
 
     def _puts_off(self, read: LongRead) -> bool:
         """As in `_answer_one`: its client has been answered others meanwhile.
@@ -239,14 +267,14 @@ class Reads:
         """
         if not read.call.must_wait(self._resume):
             return False
-        self._unread[read.call] = self._begun.pop(read)[0], read.deadline_ms
+        self._wait_for_client(self._begun.pop(read)[0], read.deadline_ms)
         return True
 
     def _end_long(self, read: LongRead) -> None:
         self._waiting_bytes -= read.charged_bytes
-        result, parts = read.reading.result, read.reading.parts
+        result = read.reading.result
         _, changes = self._begun.pop(read)
-        if result is None:
+        if result is None or read.call.is_over:
             return
         if changes is not None and changes != self._accounts.changes:
             # Maybe the caller should not see this any more.
@@ -254,8 +282,26 @@ class Reads:
         if result.error is not None:
             self._answer(read.call, result)
             return
+        self._reply_in_parts(read.call, result.revision, read.reading)
+
+    def _reply_in_parts(self, call: Call, revision: int, reading: Reading) -> None:
         self.count += 1
-        read.call.reply_in_parts([self._header.write(result.revision), *parts])
+        if reading.size_bytes > MAX_BODY_BYTES:
+            call.fail(*EtcdError.ANSWER_TOO_LARGE.value)
+            return
+        message = ChunkedMessage([self._header.write(revision), *reading.parts])
+        if message.size_bytes > message.held_bytes:
+            self._sending[message] = self._store.released_bytes
+        call.reply_in_parts(message)
+
+    def _abort_outdated_responses(self) -> None:
+        """Bound the memory of compacted versions that only unsent responses still refer to, by the quota."""
+        oldest = self._store.released_bytes - self._store.quota_bytes
+        for message, released_bytes in list(self._sending.items()):
+            if released_bytes >= oldest:
+                return
+            message.abort(*EtcdError.TIMEOUT.value)
+            del self._sending[message]
 
     # --- time, and ends ------------------------------------------------------------------------
 
@@ -276,6 +322,7 @@ class Reads:
         self._ready = OrderedDict((peer, waiting) for peer, waiting in self._ready.items() if waiting)
         self._failed = [round_ for round_ in self._failed if round_.reads]
         self._long.tick(now_ms)
+        self._abort_outdated_responses()
         for call, (read, deadline_ms) in list(self._unread.items()):
             if call.is_over or deadline_ms <= now_ms:
                 del self._unread[call]

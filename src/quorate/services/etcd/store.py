@@ -35,6 +35,7 @@ from quorate.services.etcd.lease_table import (
     LeaseChange,
     Writer,
 )
+from quorate.services.etcd.parts import Parts
 from quorate.services.etcd.pieces import PIECE, SORTING_COST
 from quorate.services.etcd.reading import expected_cost, read_few, read_range, revision_error
 from quorate.services.etcd.readings import Pin, Pins, Reading
@@ -132,6 +133,8 @@ class Store:
         self._work = 0
         """Of this call of `apply`, as APPLIED_AT_ONCE counts."""
         self._snapshot_open = False
+        self.released_bytes = 0
+        """Total size of the versions that compactions and installed snapshots have discarded. Not replicated."""
         self._handlers: Final[dict[bytes, Handler]] = {
             command.PUT: self._put,
             command.DELETE_RANGE: self._delete_range,
@@ -276,6 +279,7 @@ class Store:
 
     def install(self, loaded: Loaded) -> None:
         """Become what was loaded."""
+        self.released_bytes += self.size_bytes
         self.revision = loaded.revision
         self.compacted_revision = loaded.compacted_revision
         self.time_ms = loaded.time_ms
@@ -347,6 +351,11 @@ class Store:
         """Keys, values and their overhead, with their history, as the quota counts: the same on every replica."""
         return self._keyspace.sizes.total
 
+    @property
+    def version_count(self) -> int:
+        """The number of versions in the history."""
+        return self._keyspace.history.count
+
     def lacks_space(self, more_bytes: int) -> bool:
         """Whether the quota has no room for so much more.
 
@@ -388,7 +397,7 @@ class Store:
         """As `range`, in pieces: of the moment of the first."""
         return Reading(partial(self._range, request), expected_cost(self._keyspace, request))
 
-    def _range(self, request: pb.RangeRequest, parts: list[bytes]) -> Steps[Result]:
+    def _range(self, request: pb.RangeRequest, parts: Parts) -> Steps[Result]:
         present = self.revision
         error = revision_error(request.revision, present, self.compacted_revision)
         if error is not None:
@@ -408,7 +417,7 @@ class Store:
         assert is_read_only(request)
         return Reading(partial(self._read_txn, request))
 
-    def _read_txn(self, request: pb.TxnRequest, parts: list[bytes]) -> Steps[Result]:
+    def _read_txn(self, request: pb.TxnRequest, parts: Parts) -> Steps[Result]:
         while self._unfinished is not None:
             yield PIECE
         work = self._work
@@ -433,9 +442,7 @@ class Store:
         return None if answer.oldest_revision is None else self._pins.pin(answer.oldest_revision)
 
     @staticmethod
-    def _write(
-        keyspace: Keyspace, revision: int, answer: Answer, _pin: Pin | None, parts: list[bytes]
-    ) -> Steps[Result]:
+    def _write(keyspace: Keyspace, revision: int, answer: Answer, _pin: Pin | None, parts: Parts) -> Steps[Result]:
         """Holds the pin until it is done or given up."""
         yield from write(keyspace, answer, parts)
         return Result(revision, b"")
@@ -629,7 +636,9 @@ class Store:
         while self._keyspace.settle(self.deleted_at_once):
             yield self.deleted_at_once
         self.compacted_revision = revision
+        before_bytes = self.size_bytes
         self._keyspace.sizes.compact(revision)
+        self.released_bytes += before_bytes - self.size_bytes
         return Result(self.revision, b"")
 
     # --- users and roles ----------------------------------------------------------------------

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.services.etcd.encoding import varint
+from quorate.services.etcd.encoding import varint, varint_size
 
 VERSION_OVERHEAD_BYTES: Final = 256
 """What a version is held to cost beside its key and value: etcd's estimate, and about what it takes in memory."""
@@ -64,3 +64,15 @@ def encode_without_value(version: Version) -> bytes:
     parts = (varint(len(key)), key, created, modified, varint(version.version))
     encoded = b"\x0a%b%b\x10%b\x18%b\x20%b" % parts
     return encoded + b"\x30" + varint(version.lease) if version.lease else encoded
+
+
+def encoded_size(version: Version, keys_only: bool) -> int:
+    """Return the length of the `KeyValue` message of a version that is not a tombstone, without encoding it."""
+    key_bytes = len(version.key)
+    size = 4 + varint_size(key_bytes) + key_bytes
+    size += varint_size(version.create_revision) + varint_size(version.mod_revision) + varint_size(version.version)
+    if version.lease:
+        size += 1 + varint_size(version.lease)
+    if version.value and not keys_only:
+        size += 1 + varint_size(len(version.value)) + len(version.value)
+    return size

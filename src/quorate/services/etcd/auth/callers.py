@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -43,6 +44,45 @@ class Caller:
         """When this was found out: it holds as long as there are no others."""
         self.ends_ms = ends_ms
         """In the loop's time."""
+
+
+class StreamCaller:
+    """The user of a long-lived stream, which is authenticated once.
+
+    A client cannot replace the token of an open stream, so the stream outlives the token's expiry. It does not outlive
+    the user or the user's password, and its permissions are always the current ones.
+    """
+
+    __slots__ = ("_call", "_callers", "_credentials", "_name")
+
+    def __init__(self, callers: Callers, call: Call) -> None:
+        self._callers = callers
+        self._call = call
+        self._name = ""
+        """Empty until a token was accepted."""
+        self._credentials: tuple[bytes, int] | None = None
+        # The token may expire before the first request. An invalid token is reported at that request.
+        with suppress(Refusal):
+            self.limits()
+
+    def limits(self) -> Rights | None:
+        """Return the user's current permissions, or None if authentication is disabled. Raises Refusal."""
+        accounts = self._callers.accounts
+        if not accounts.enabled:
+            return None
+        if self._name and self._credentials == self._credentials_of(self._name):
+            return accounts.rights(self._name, accounts.revision)
+        rights = self._callers.rights(self._call)
+        credentials = self._credentials_of(rights.name)
+        # A JWT from before the last change of users or roles may be older than the current password.
+        if credentials is not None and rights.key_error is not EtcdError.AUTH_REVISION_OLD:
+            self._name, self._credentials = rights.name, credentials
+        return rights
+
+    def _credentials_of(self, name: str) -> tuple[bytes, int] | None:
+        accounts = self._callers.accounts
+        user = accounts.users.get(name)
+        return None if user is None else (user.password, accounts.switch.enabled_revision)
 
 
 class Callers:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from quorate.net.grpc.calls import Call, ServerOptions, StreamHandler, Streaming
+from quorate.net.grpc.chunked import ChunkedMessage
 from quorate.net.grpc.headers import parse_timeout
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.net.http1.messages import Request
@@ -30,8 +31,7 @@ class HttpCall:
         self._handler: StreamHandler | None = None
         """Of a stream that is open."""
         self._hold = request.hold
-        self._messages: deque[Sequence[bytes]] = deque()
-        """Each in parts."""
+        self._messages: deque[ChunkedMessage] = deque()
         self._unsent_bytes = 0
         """Of messages that the client has not taken."""
         self._fetched_bytes = 0
@@ -49,10 +49,10 @@ class HttpCall:
     # --- the service's side --------------------------------------------------------------------
 
     def reply(self, message: bytes) -> None:
-        self.reply_in_parts((message,))
+        self.reply_in_parts(ChunkedMessage((message,)))
 
-    def reply_in_parts(self, parts: Sequence[bytes]) -> None:
-        self._put(parts)
+    def reply_in_parts(self, message: ChunkedMessage) -> None:
+        self._put(message)
         self.finish()
 
     def fail(self, code: Code, message: str) -> None:
@@ -61,12 +61,12 @@ class HttpCall:
             self._end()
 
     def send(self, message: bytes) -> None:
-        self._put((message,))
+        self._put(ChunkedMessage((message,)))
 
-    def _put(self, parts: Sequence[bytes]) -> None:
+    def _put(self, message: ChunkedMessage) -> None:
         if not self.is_over:
-            self._messages.append(parts)
-            self._unsent_bytes += sum(map(len, parts))
+            self._messages.append(message)
+            self._unsent_bytes += message.held_bytes
             self._hold(self._unsent_bytes)
             self._news.set()
 
@@ -102,8 +102,8 @@ class HttpCall:
             self._handler = handler
         return handler
 
-    async def fetch(self) -> Sequence[bytes] | None:
-        """The next message in parts, once the client has taken the last; None at the end.  Raises GrpcError."""
+    async def fetch(self) -> ChunkedMessage | None:
+        """The next message, once the client has taken the last; None at the end.  Raises GrpcError."""
         self._unsent_bytes -= self._fetched_bytes
         self._fetched_bytes = 0
         if self._owes_word and self._unsent_bytes <= LOW_WATER_BYTES:
@@ -115,9 +115,9 @@ class HttpCall:
             self._news.clear()
             await self._news.wait()
         if self._messages:
-            parts = self._messages.popleft()
-            self._fetched_bytes = sum(map(len, parts))
-            return parts
+            message = self._messages.popleft()
+            self._fetched_bytes = message.held_bytes
+            return message
         if self._error is not None:
             raise GrpcError(*self._error)
         return None

@@ -6,7 +6,7 @@ Source of the forms: grpc-gateway 1.16, `runtime/errors.go` and `runtime/handler
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from http import HTTPStatus
 from itertools import islice
 from types import MappingProxyType
@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from quorate.net.grpc.calls import Method, StreamHandler, Streaming, Unary
+from quorate.net.grpc.chunked import ChunkedMessage
 from quorate.net.grpc.headers import unknown_path
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.net.http1.messages import Answer, Answering, Reply, Request, Stream, text_answer
@@ -22,7 +23,7 @@ from quorate.services.etcd.gateway.call import HttpCall
 from quorate.services.etcd.gateway.pace import PIECE_US, Pace
 from quorate.services.etcd.gateway.reading import MAX_ELEMENTS, Unreadable, count_elements, encode, values_of
 from quorate.services.etcd.gateway.routes import Route, make_routes
-from quorate.services.etcd.gateway.writing import write
+from quorate.services.etcd.gateway.writing import MessageWindow, write
 
 JSON: Final = "application/json"
 FOREIGN: Final = (
@@ -31,7 +32,8 @@ FOREIGN: Final = (
 )
 SHORT_BYTES: Final = 32 << 10
 """A longer answer is written in pieces."""
-JOINED_AT_ONCE_BYTES: Final = 1 << 20
+ELEMENTS_PER_OPERATION: Final = 24
+"""JSON elements that one compare and one operation in each branch need. Scales the limit with `etcd.max_txn_ops`."""
 REQUEST_US: Final = 200
 """What a small one takes (`Pace`)."""
 REQUESTS_AT_ONCE: Final = 50
@@ -61,13 +63,16 @@ Page = Callable[[Request], Answering]
 class Gateway:
     """Of one door."""
 
-    def __init__(self, methods: Mapping[str, Method], pages: Mapping[str, Page], max_message_bytes: int) -> None:
+    def __init__(
+        self, methods: Mapping[str, Method], pages: Mapping[str, Page], max_message_bytes: int, max_txn_ops: int
+    ) -> None:
         """`methods`: those of the gRPC server.  `pages`: by path, for GET."""
         self._methods = methods
         self._services = frozenset(path.split("/")[1] for path in methods)
         self._routes = make_routes()
         self._pages = pages
         self._max_message_bytes = max_message_bytes
+        self._max_elements = max(MAX_ELEMENTS, ELEMENTS_PER_OPERATION * max_txn_ops)
         self._pace = Pace()
 
     def answer(self, request: Request) -> Answering:
@@ -90,8 +95,8 @@ class Gateway:
             if method is None:
                 raise unknown_path(route.method, self._services)
             elements = count_elements(request.body)
-            if elements > MAX_ELEMENTS:
-                raise GrpcError(Code.INVALID_ARGUMENT, f"the request has more than {MAX_ELEMENTS} elements")
+            if elements > self._max_elements:
+                raise GrpcError(Code.INVALID_ARGUMENT, f"the request has more than {self._max_elements} elements")
             await self._pace.take(REQUEST_US + 3 * elements + len(request.body) // 100)
             return await (self._open if route.gives_many else self._ask)(method, route, request)
         except GrpcError as error:
@@ -109,15 +114,14 @@ class Gateway:
                 handler.message(message)
                 if not call.is_over:
                     handler.half_closed()
-            parts = await call.fetch()
+            answer = await call.fetch()
         finally:
             call.close()
-        assert parts is not None, "a unary call is answered or fails"
-        answer = await self._join(parts)
-        if len(answer) > SHORT_BYTES:
+        assert answer is not None, "a unary call is answered or fails"
+        if answer.size_bytes > SHORT_BYTES:
             return Stream(JSON, self._write(request, route, answer))
         await self._pace.take(_cost_us(answer))
-        return Answer(HTTPStatus.OK, JSON, b"".join(write(route.answer, answer)))
+        return Answer(HTTPStatus.OK, JSON, b"".join(write(route.answer, MessageWindow(answer))))
 
     async def _open(self, method: Method, route: Route, request: Request) -> Reply:
         """Answers one after another.  Raises GrpcError where not even the first request is one."""
@@ -128,13 +132,13 @@ class Gateway:
         handler = call.open(method)
         try:
             await self._send(call, handler, route, first or [b""] * (not route.takes_many), values)
-            parts = await call.fetch()
+            answer = await call.fetch()
         except GrpcError as error:
             return Answer(STATUSES.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR), JSON, _last_word(error))
         except BaseException:
             call.close()
             raise
-        return Stream(JSON, self._go_on(call, request, route, parts), ended=call.close)
+        return Stream(JSON, self._go_on(call, request, route, answer), ended=call.close)
 
     async def _send(
         self, call: HttpCall, handler: StreamHandler, route: Route, first: Iterable[bytes], values: Iterator[object]
@@ -153,43 +157,31 @@ class Gateway:
             handler.half_closed()
 
     async def _go_on(
-        self, call: HttpCall, request: Request, route: Route, parts: Sequence[bytes] | None
+        self, call: HttpCall, request: Request, route: Route, answer: ChunkedMessage | None
     ) -> AsyncIterator[bytes]:
         try:
-            while parts is not None:
-                async for piece in self._write(request, route, await self._join(parts), '{"result":', "}\n"):
+            while answer is not None:
+                async for piece in self._write(request, route, answer, '{"result":', "}\n"):
                     yield piece
-                parts = await call.fetch()
+                answer = await call.fetch()
         except GrpcError as error:
             yield _last_word(error)
 
-    async def _join(self, parts: Sequence[bytes]) -> bytes | bytearray:
-        """Some of a long answer in each turn."""
-        if len(parts) == 1:
-            return parts[0]
-        whole = bytearray(sum(map(len, parts)))
-        end = paused = 0
-        for part in parts:
-            start, end = end, end + len(part)
-            whole[start:end] = part
-            if end - paused > JOINED_AT_ONCE_BYTES:
-                paused = end
-                await self._pace.take(PIECE_US)
-        return whole
-
     async def _write(
-        self, request: Request, route: Route, answer: bytes | bytearray, before: str = "", behind: str = ""
+        self, request: Request, route: Route, answer: ChunkedMessage, before: str = "", behind: str = ""
     ) -> AsyncIterator[bytes]:
         """A short one in one piece: there are clients that take each chunk for a whole answer."""
-        is_short = len(answer) <= SHORT_BYTES
+        is_short = answer.size_bytes <= SHORT_BYTES
         await self._pace.take(_cost_us(answer) if is_short else PIECE_US)
-        pieces = write(route.answer, answer, before, behind)
+        window = MessageWindow(answer)
+        pieces = write(route.answer, window, before, behind)
         if is_short:
             yield b"".join(pieces)
             return
         for number, piece in enumerate(pieces, 1):
             yield piece
-            request.hold(len(answer) - number)  # a little less each time: whoever reads is not the slowest
+            # The amount drops at every second piece, which marks the client as one that is reading.
+            request.hold(answer.held_bytes + len(window.data) + number % 2)
             await self._pace.take(PIECE_US)
 
     # --- requests ------------------------------------------------------------------------------
@@ -213,9 +205,9 @@ class Gateway:
         return message
 
 
-def _cost_us(answer: bytes | bytearray) -> int:
+def _cost_us(answer: ChunkedMessage) -> int:
     """To write a short one."""
-    return 100 + len(answer) // 16
+    return 100 + answer.size_bytes // 16
 
 
 def _unreadable(route: Route, error: Unreadable) -> GrpcError:

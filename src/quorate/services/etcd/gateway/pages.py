@@ -18,6 +18,7 @@ from quorate.net.http1.messages import Answer, Reply, Request, text_answer
 from quorate.services.etcd.etcd_pb2 import CORRUPT, AlarmMember, AlarmType
 from quorate.services.etcd.gateway.call import HttpCall
 from quorate.services.etcd.gateway.gateway import JSON, Page, refuse
+from quorate.services.etcd.maintenance import STORAGE_VERSION
 from quorate.services.interface import Group
 
 Check = Callable[[Request], Awaitable[str]]
@@ -59,7 +60,8 @@ class Pages:
 
     def _say_version(self, request: Request) -> Answer:
         cluster = f"{self._version.rpartition('.')[0]}.0"
-        return Answer(HTTPStatus.OK, JSON, msgspec.json.encode({"etcdserver": self._version, "etcdcluster": cluster}))
+        versions = {"etcdserver": self._version, "etcdcluster": cluster, "storage": STORAGE_VERSION}
+        return Answer(HTTPStatus.OK, JSON, msgspec.json.encode(versions))
 
     def _measure(self, request: Request) -> Answer:
         return Answer(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", self._metrics())

@@ -16,12 +16,39 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
+from quorate.net.grpc.chunked import ChunkedMessage
+
 PIECE_FIELDS: Final = 1_000
 PIECE_CHARACTERS: Final = 64 << 10
 """A piece takes about a millisecond."""
 
 _LENGTH: Final = 2
 """Wire type of what has its length before it; all else in etcd's messages is a varint."""
+_FIELD_HEAD_BYTES: Final = 15
+"""The longest tag, and the longest varint after it."""
+
+
+class MessageWindow:
+    """The section of an encoded message that is being converted. Positions count from the start of the message."""
+
+    __slots__ = ("_message", "data", "end", "size_bytes", "start")
+
+    def __init__(self, message: ChunkedMessage) -> None:
+        self._message = message
+        self.size_bytes: Final = message.size_bytes
+        self.data = message.read_chunk()
+        self.start = 0
+        self.end = len(self.data)
+
+    def move(self, start: int, end: int) -> None:
+        """Discard the bytes before `start`, and load those up to `end`. Raises GrpcError if the message was aborted."""
+        chunks = [self.data]
+        while self.end < min(end, self.size_bytes):
+            chunks.append(self._message.read_chunk())
+            self.end += len(chunks[-1])
+        if len(chunks) > 1:
+            self.data = b"".join(chunks)[start - self.start :]
+            self.start = start
 
 
 class _Field(NamedTuple):
@@ -87,11 +114,11 @@ _TEXTS: Final[Mapping[int, Callable[[Any], str]]] = MappingProxyType(
 )
 
 
-def write(shape: Shape, message: bytes | bytearray, before: str = "", behind: str = "") -> Iterator[bytes]:
+def write(shape: Shape, window: MessageWindow, before: str = "", behind: str = "") -> Iterator[bytes]:
     """In pieces, with this text around it."""
     gathered = [before]
     size = 0
-    for part in _write(shape, message, 0, len(message)):
+    for part in _write(shape, window, 0, window.size_bytes):
         gathered.append(part)
         size += len(part)
         if size >= PIECE_CHARACTERS or len(gathered) >= PIECE_FIELDS:
@@ -102,17 +129,21 @@ def write(shape: Shape, message: bytes | bytearray, before: str = "", behind: st
     yield "".join(gathered).encode()
 
 
-def _write(shape: Shape, data: bytes | bytearray, at: int, end: int) -> Iterator[str]:
+def _write(shape: Shape, window: MessageWindow, at: int, end: int) -> Iterator[str]:
     """One field at a time."""
     fields = shape.fields
     before, listed = "{", 0
     while at < end:
-        tag, value = data[at], data[at + 1]
+        if at + _FIELD_HEAD_BYTES > window.end < window.size_bytes:
+            window.move(at, at + _FIELD_HEAD_BYTES)
+        data, offset = window.data, at - window.start
+        tag, value = data[offset], data[offset + 1]
         if tag < 0x80 and value < 0x80:
             at += 2  # the most
         else:
-            tag, at = _varint(data, at)
-            value, at = _varint(data, at)
+            tag, offset = _varint(data, offset)
+            value, offset = _varint(data, offset)
+            at = window.start + offset
         start = at
         if tag & 7 == _LENGTH:
             at += value
@@ -126,13 +157,16 @@ def _write(shape: Shape, data: bytes | bytearray, at: int, end: int) -> Iterator
             before, listed = ",", tag if field.is_repeated else 0
         if field.shape is not None:
             yield opening
-            yield from _write(field.shape, data, start, at)
+            yield from _write(field.shape, window, start, at)
         elif field.text is not None:
-            yield opening + field.text(data[start:at] if tag & 7 == _LENGTH else value)
+            if at > window.end:
+                window.move(start, at)
+            offset = start - window.start
+            yield opening + field.text(window.data[offset : offset + value] if tag & 7 == _LENGTH else value)
     yield "]}" if listed else "{}" if before == "{" else "}"
 
 
-def _varint(data: bytes | bytearray, at: int) -> tuple[int, int]:
+def _varint(data: bytes, at: int) -> tuple[int, int]:
     """The number, and where it ends."""
     number = data[at]
     at += 1

@@ -26,7 +26,7 @@ from google.protobuf.message import DecodeError
 from quorate.net.grpc.calls import Call
 from quorate.net.grpc.status import Code
 from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.auth.callers import Callers
+from quorate.services.etcd.auth.callers import Callers, StreamCaller
 from quorate.services.etcd.encoding import integer_field
 from quorate.services.etcd.errors import EtcdError, Refusal
 from quorate.services.etcd.header import HeaderWriter
@@ -35,9 +35,10 @@ from quorate.services.interface import Group
 from quorate.services.keepalive.touches import Touches
 
 MAX_UNANSWERED: Final = 10_000
-"""Requests of one stream that wait; a client with more is not waiting for its answers."""
+"""Pending requests of one stream, in addition to one per existing lease: etcd's Go client renews all of its leases
+in a single burst on one stream."""
 MAX_UNANSWERED_OF_ALL: Final = 50_000
-"""Of all streams of this node."""
+"""The same for all streams of this node."""
 ANSWERS_AT_ONCE: Final = 2_000
 
 
@@ -63,11 +64,12 @@ Beats: TypeAlias = "dict[KeepAliveStream, list[Beat]]"
 class KeepAliveStream:
     """`quorate.net.grpc.calls.StreamHandler`."""
 
-    __slots__ = ("_beats", "_call", "_error", "_half_closed", "_streams")
+    __slots__ = ("_beats", "_call", "_caller", "_error", "_half_closed", "_streams")
 
     def __init__(self, streams: KeepAliveStreams, call: Call) -> None:
         self._streams = streams
         self._call = call
+        self._caller = StreamCaller(streams.callers, call)
         self._beats: deque[Beat] = deque()
         """Not answered yet."""
         self._half_closed = False
@@ -82,11 +84,11 @@ class KeepAliveStream:
         except DecodeError as error:
             self._refuse(Code.INTERNAL, f"grpc: failed to unmarshal the received message {error}")
             return
-        if len(self._beats) >= MAX_UNANSWERED or self._streams.unanswered >= MAX_UNANSWERED_OF_ALL:
+        if self._streams.is_full(len(self._beats)):
             self.fail(EtcdError.TOO_MANY_REQUESTS)
             return
         try:
-            self._streams.check(self._call, lease)
+            self._streams.check(self._caller, lease)
         except Refusal as refusal:
             self._refuse(*refusal.error.value)
             return
@@ -153,7 +155,7 @@ class KeepAliveStreams:
         self.touches: Final = Touches()
         self._store = store
         self._group = group
-        self._callers = callers
+        self.callers: Final = callers
         self._timeout_ms = timeout_ms
         self._report = report
         """Have `touches` reported at the end of the turn."""
@@ -172,9 +174,16 @@ class KeepAliveStreams:
         self._answers_are_due = False
         self._barrier_is_asked = False
 
-    def check(self, call: Call, lease: int) -> None:
+    def is_full(self, pending: int) -> bool:
+        """Return whether a stream with `pending` unanswered requests has reached its limit, or the node has."""
+        if pending < MAX_UNANSWERED and self.unanswered < MAX_UNANSWERED_OF_ALL:
+            return False
+        leases = len(self._store.leases)
+        return pending >= MAX_UNANSWERED + leases or self.unanswered >= MAX_UNANSWERED_OF_ALL + leases
+
+    def check(self, caller: StreamCaller, lease: int) -> None:
         """Raises Refusal where the caller may not keep it alive."""
-        limits = self._callers.limits(call)
+        limits = caller.limits()
         if limits is not None:
             limits.check_name()
             limits.check_lease(lease, self._store.bars)

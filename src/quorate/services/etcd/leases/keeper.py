@@ -36,6 +36,7 @@ from quorate.services.etcd.leases import notes
 from quorate.services.etcd.leases.keepalive import KeepAliveStream, KeepAliveStreams
 from quorate.services.etcd.leases.listing import LeaseList
 from quorate.services.etcd.leases.remaining import RemainingTimes
+from quorate.services.etcd.parts import Parts
 from quorate.services.etcd.proposing import Proposal, Proposer
 from quorate.services.etcd.readings import Reading
 from quorate.services.etcd.reads import Reads
@@ -152,7 +153,7 @@ class LeaseKeeper:
     def list_leases(self, call: Call) -> Reading:
         return Reading(partial(self._write_leases, self._callers.limits(call)), len(self._store.leases))
 
-    def _write_leases(self, limits: Rights | None, parts: list[bytes]) -> Steps[Result]:
+    def _write_leases(self, limits: Rights | None, parts: Parts) -> Steps[Result]:
         # Now, and not when it was asked for: thousands may wait for their turn.
         if self._leases is None:
             self._leases = LeaseList(self._store)

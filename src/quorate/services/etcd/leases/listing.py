@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from quorate.services.etcd.auth.rights import Rights
 from quorate.services.etcd.encoding import bytes_field, integer_field
+from quorate.services.etcd.parts import Parts
 from quorate.services.etcd.pieces import PIECE
 from quorate.services.etcd.results import Result
 from quorate.services.etcd.store import Store
@@ -20,7 +21,7 @@ class LeaseList:
         self._left = batches([*store.leases], PIECE)
         self._parts: list[bytes] = []
 
-    def write(self, limits: Rights | None, parts: list[bytes]) -> Steps[Result]:
+    def write(self, limits: Rights | None, parts: Parts) -> Steps[Result]:
         """`limits`: of a user, who has to be able to read all keys of all leases, as in etcd."""
         if limits is not None and limits.root_error is not None:
             for lease in [*self._store.leases.values()]:

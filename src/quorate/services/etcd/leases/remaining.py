@@ -13,12 +13,14 @@ from typing import Final, NamedTuple
 
 from quorate.consensus.replica import NodeId
 from quorate.net.grpc.calls import Call
+from quorate.net.grpc.chunked import CHUNK_BYTES, DeferredPart
 from quorate.services.etcd import etcd_pb2 as pb
 from quorate.services.etcd.auth.callers import Callers
 from quorate.services.etcd.auth.rights import Rights
-from quorate.services.etcd.encoding import bytes_field, integer_field
+from quorate.services.etcd.encoding import bytes_field, integer_field, varint_size
 from quorate.services.etcd.errors import EtcdError
 from quorate.services.etcd.leases.notes import UNKNOWN, Told, encode_asked
+from quorate.services.etcd.parts import Parts
 from quorate.services.etcd.pieces import PIECE
 from quorate.services.etcd.readings import Reading
 from quorate.services.etcd.reads import Reads
@@ -114,7 +116,7 @@ class RemainingTimes:
         return Reading(partial(self._write, question.request, remaining_ms, limits), expected_cost)
 
     def _write(
-        self, request: pb.LeaseTimeToLiveRequest, remaining_ms: int, limits: Rights | None, parts: list[bytes]
+        self, request: pb.LeaseTimeToLiveRequest, remaining_ms: int, limits: Rights | None, parts: Parts
     ) -> Steps[Result]:
         revision = self._store.revision
         lease = self._store.leases.get(request.ID)
@@ -130,6 +132,20 @@ class RemainingTimes:
             for some in batches(keys, PIECE):
                 if limits is not None and not all(map(limits.may_read, some)):
                     return Result(revision, b"", limits.key_error)
-                parts.append(b"".join([bytes_field(5, key) for key in some]))
+                _append_keys(some, parts)
                 yield PIECE
         return Result(revision, b"")
+
+
+def _append_keys(keys: list[bytes], parts: Parts) -> None:
+    """Append the keys of a lease as parts that are encoded when the client reads them."""
+    start = part_bytes = 0
+    for end, key in enumerate(keys, 1):
+        part_bytes += 1 + varint_size(len(key)) + len(key)
+        if part_bytes >= CHUNK_BYTES or end == len(keys):
+            parts.append(DeferredPart(partial(_encode_keys, tuple(keys[start:end])), part_bytes, end - start))
+            start, part_bytes = end, 0
+
+
+def _encode_keys(keys: tuple[bytes, ...]) -> bytes:
+    return b"".join([bytes_field(5, key) for key in keys])

@@ -1,0 +1,138 @@
+"""Large Range and Txn responses are encoded as the client reads them, over gRPC and JSON."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Iterator
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf import json_format
+
+from quorate.net.grpc.chunked import CHUNK_BYTES, ChunkedMessage
+from quorate.net.grpc.status import GrpcError
+from quorate.services.etcd import commands, parts
+from quorate.services.etcd import etcd_pb2 as pb
+from quorate.services.etcd.errors import EtcdError
+from quorate.services.etcd.gateway.routes import make_routes
+from quorate.services.etcd.gateway.writing import MessageWindow, write
+from quorate.services.etcd.options import EtcdOptions
+from quorate.services.etcd.readings import Reading
+from quorate.services.etcd.store import Store
+from tests.services.etcd.door_cluster import DoorCluster, Doors, serving
+from tests.services.etcd.door_stage import Client, Stage
+from tests.services.etcd.json_client import answer, ask
+from tests.services.etcd.store_helpers import command_of, put
+
+ALL: dict[str, Any] = {"key": b"k", "range_end": b"l"}
+READ_ALL = pb.RequestOp(request_range=pb.RangeRequest(**ALL))
+VALUE = random.Random(1).randbytes(1_000_000)
+
+
+def message_of(reading: Reading) -> ChunkedMessage:
+    while reading.result is None:
+        reading.step(1_000)
+    return ChunkedMessage(reading.parts)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_deferred_encoding_equals_immediate_encoding(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    chance = random.Random(seed)
+    store = Store()
+    leases = [-5, 3, 1 << 62]
+    store.apply([commands.grant(lease, 60) for lease in leases], 1)
+    sizes = [0, 1, 100, 127, 128, 16_384] * 20 + [CHUNK_BYTES - 1, CHUNK_BYTES, 3 * CHUNK_BYTES]
+    for _ in range(600):
+        key = b"k%d" % chance.randrange(500) + bytes(chance.choice([0, 200]))
+        request = pb.PutRequest(key=key, value=VALUE[: chance.choice(sizes)], lease=chance.choice([0, *leases]))
+        store.apply([command_of(request)], 1)
+    ranges = [
+        pb.RangeRequest(**ALL, keys_only=True),
+        pb.RangeRequest(**ALL, sort_target=pb.RangeRequest.MOD, sort_order=pb.RangeRequest.DESCEND, limit=300),
+    ]
+    txn = pb.TxnRequest(success=[READ_ALL, *(pb.RequestOp(request_range=request) for request in ranges)])
+    monkeypatch.setattr(parts, "ENCODED_BYTES", 1 << 40)
+    expected = store.txn(txn).finish().body
+
+    monkeypatch.setattr(parts, "ENCODED_BYTES", chance.choice([-1, 5_000]))
+    for_grpc, for_json = message_of(store.txn(txn)), message_of(store.txn(txn))
+    assert for_grpc.size_bytes == len(expected) > 10 * for_grpc.held_bytes
+    store.apply([command_of(pb.DeleteRangeRequest(**ALL))], 1)
+    store.apply([command_of(pb.CompactionRequest(revision=store.revision))], 1)
+    while store.sweep(1_000):
+        pass
+    assert for_grpc.read_all() == expected
+    assert for_grpc.held_bytes == 0
+    as_json = json.loads(b"".join(write(make_routes()["/v3/kv/txn"].answer, MessageWindow(for_json))))
+    assert as_json == json_format.MessageToDict(pb.TxnResponse.FromString(expected), preserving_proto_field_name=True)
+
+
+class SlowClient(Client):
+    def reply_in_parts(self, message: ChunkedMessage) -> None:
+        self.message = message
+
+
+def test_an_unread_response_is_aborted_after_a_quota_of_data_was_compacted() -> None:
+    stage, client = Stage(quota_bytes=10_000_000), SlowClient()
+
+    def overwrite_and_compact() -> None:
+        for number in range(6):
+            put(stage.store, b"k%d" % number, VALUE)
+        stage.store.apply([command_of(pb.CompactionRequest(revision=stage.store.revision))], 1)
+        stage.tick(1)
+
+    overwrite_and_compact()
+    stage.reads.add_serializable(client, pb.RangeRequest(**ALL), stage.store.read, 1)
+    overwrite_and_compact()
+    assert client.message.read_chunk()
+    overwrite_and_compact()
+    assert client.message.held_bytes == 0
+    with pytest.raises(GrpcError, match="timed out"):
+        client.message.read_chunk()
+
+
+def test_a_response_that_grpc_cannot_frame_is_refused() -> None:
+    stage, client = Stage(), Client()
+    for number in range(40):
+        put(stage.store, b"k%d" % number, VALUE)
+    stage.reads.add_serializable(client, pb.TxnRequest(success=[READ_ALL] * 128), stage.store.txn, 1)
+    while stage.turns:
+        stage.turn()
+    assert client.told == [EtcdError.ANSWER_TOO_LARGE.message]
+
+
+@pytest.fixture
+def doors() -> Iterator[Doors]:
+    def fill(cluster: DoorCluster) -> None:
+        for number in range(10):
+            put(cluster.nodes[0].store, b"k%d" % number, VALUE)
+
+    with serving(1, EtcdOptions(max_txn_ops=10_000)) as doors:
+        doors.pull(fill, doors.cluster)
+        yield doors
+
+
+def test_a_response_of_140_mb_over_grpc(doors: Doors) -> None:
+    address = f"127.0.0.1:{doors.cluster.nodes[0].door.port}"
+    with grpc.insecure_channel(address, [("grpc.max_receive_message_length", -1)]) as channel:
+        call: Any = channel.unary_unary("/etcdserverpb.KV/Txn")
+        response = pb.TxnResponse.FromString(call(pb.TxnRequest(success=[READ_ALL] * 14).SerializeToString()))
+    assert [kv.value == VALUE for each in response.responses for kv in each.response_range.kvs] == [True] * 140
+
+
+@pytest.mark.thorough
+def test_a_response_of_400_mb_as_json(doors: Doors) -> None:
+    """This is more than the node holds for all slow clients together."""
+    request = json_format.MessageToJson(pb.TxnRequest(success=[READ_ALL] * 30))
+    response = ask(f"127.0.0.1:{doors.cluster.nodes[0].door.port}", "/v3/kv/txn", request)
+    assert response.status == 200
+    assert sum(map(len, iter(lambda: response.read(1 << 20), b""))) > 400_000_000
+
+
+def test_the_json_element_limit_follows_max_txn_ops(doors: Doors) -> None:
+    operations = [{"request_range": {"key": "YQ==", "limit": 1, "keys_only": True, "serializable": True}}] * 4_000
+    endpoint = f"127.0.0.1:{doors.cluster.nodes[0].door.port}"
+    status, body = answer(endpoint, "/v3/kv/txn", json.dumps({"success": operations}))
+    assert (status, len(body["responses"])) == (200, 4_000)
