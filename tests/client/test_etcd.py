@@ -181,3 +181,8 @@ def test_what_is_cut_off_is_unknown_and_what_did_not_leave_is_not_done(etcd: Etc
 )
 def test_only_what_surely_was_not_done_is_called_so(error: GrpcError, certain: bool) -> None:
     assert isinstance(error_for(error, "put"), NotDone) is certain
+
+
+def test_denial_with_an_unknown_text_is_not_retried_as_an_outage() -> None:
+    error = error_for(GrpcError(Code.PERMISSION_DENIED, "denied by the proxy"), "range")
+    assert isinstance(error, NotDone) and not error.is_transient

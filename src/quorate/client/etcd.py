@@ -86,6 +86,8 @@ ELECTION_WAIT_S: Final = 0.5
 """How long a call retries on a member without a leader before it tries the next member.  Most elections are over by
 then, so they do not make every client reconnect."""
 NO_LEADER_DELAY_S: Final = 0.05
+READ_RETRY_DELAY_S: Final = 0.02
+"""Keeps the client from flooding a server that fails every read at once."""
 RETRY_SHARE: Final = 0.9
 """Retries end after this share of the timeout.  A later one could time out, and make a certain outcome unknown."""
 
@@ -249,6 +251,7 @@ class EtcdClient:
                 if loop.time() >= until_s:
                     # A read has no effect, so there is no outcome to be unsure about.
                     raise Unavailable(str(error), error.error) from error
+            await asyncio.sleep(READ_RETRY_DELAY_S)
 
     def compact(self, request: CompactionRequest) -> Coroutine[Any, Any, CompactionResponse]:
         return self.call("KV/Compact", request, CompactionResponse)

@@ -4,6 +4,7 @@ EtcdClientError
   NotDone           the request certainly was not done, and will not be
     Unavailable     because no server was reachable, or the server had no leader or was overloaded
     ClientClosed
+    Rejected        the server refused it with an error text that etcd does not define
   OutcomeUnknown    it may have been done, or may yet be: only the caller can know whether to ask again.  With `error`
                     ANSWER_TOO_LARGE it was done.
 """
@@ -49,6 +50,14 @@ class ClientClosed(NotDone, errors.ClientClosed):
         return False
 
 
+class Rejected(NotDone):
+    """The server or a proxy refused the request with a status code that a retry cannot change."""
+
+    @property
+    def is_transient(self) -> bool:
+        return False
+
+
 class OutcomeUnknown(EtcdClientError, errors.OutcomeUnknown):
     """Perhaps done."""
 
@@ -66,12 +75,15 @@ DOUBTFUL: Final = frozenset(
 """Words of a member that gives up waiting for what may have been proposed, or its answer.  All others refuse."""
 _BY_STATUS: Final[Mapping[tuple[Code, str], EtcdError]] = MappingProxyType({error.value: error for error in EtcdError})
 _TROUBLED: Final = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED})
+_REJECTING: Final = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNIMPLEMENTED})
 
 
 def error_for(error: GrpcError, what: str) -> EtcdClientError:
     """The client's error for how a call has ended."""
     known = _BY_STATUS.get((error.code, error.message))
     text = f"{what}: {error.message}"
+    if known is None and error.code in _REJECTING:
+        return Rejected(text)
     certain = isinstance(error, NotSentError) or (known is not None and known not in DOUBTFUL)
     return not_done(text, known) if certain else OutcomeUnknown(text, known)
 
