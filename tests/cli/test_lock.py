@@ -112,6 +112,14 @@ def test_the_command_ends_when_the_cluster_is_gone(fragile: Server, holder: Proc
     assert b"lost" in errors
 
 
+def test_the_command_ends_when_its_key_is_deleted(url: str) -> None:
+    with running(url, "lock", "deleted", "--", "sh", "-c", "echo ready; sleep 60") as process:
+        assert process.stdout is not None and process.stdout.readline() == b"ready\n"
+        prefix = "/deleted" if url.startswith("zookeeper") else "quorate/locks/deleted/"
+        assert ask(url, "delete", "--prefix", "--yes", prefix).exit_code == 0
+        assert process.wait() == 125
+
+
 def test_the_command_ends_when_the_server_ends_the_session(fragile: Server, holder: Process) -> None:
     fragile.expire_sessions()
     holder.communicate()

@@ -81,11 +81,10 @@ def test_a_transaction_may_require_a_lock(client: quorate.Client, address: str) 
     with client.transaction() as t:
         t.require(lock)
         t.put("under the lock", 1)
-    # Another client ends the lease, and this one writes before it can know.
+    # Another client deletes the key.  The servers refuse the write, whether or not this client knows by then.
     (claim,) = client.scan("quorate/locks/keys/")
     with quorate.Client(address) as other, pytest.raises(quorate.LockLost, match="lock 'keys'"):
         other.delete(claim.key)
-        assert lock.held
         with client.transaction() as t:
             t.require(lock)
             t.put("under the lock", 2)

@@ -48,6 +48,8 @@ async def notice_the_end_by_a_keep_alive(address: str) -> None:
         session = await open_session(etcd, 1, b"me", LIMIT_S)
         ended = asyncio.Event()
         session.on_end(ended.set)
+        while not (await etcd.range(RangeRequest(key=b"quorate/sessions/%x/1" % session.lease))).count:
+            pass
         await etcd.lease_revoke(LeaseRevokeRequest(ID=session.lease))
         await ended.wait()
         assert session.ended_because == "the server has ended it"

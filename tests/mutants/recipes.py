@@ -50,6 +50,11 @@ MUTANTS: Final = (
         Change(_HOLDING, "        self.in_block()\n", ""),
     ),
     _recipe(
+        "deletion_lost_to_compaction",
+        "a holder is notified when its key is deleted: after a gap in its watch, it ignores that the key is gone",
+        Change(_SESSION, "                if not answer.count:\n                    break\n", ""),
+    ),
+    _recipe(
         "next_in_line_does_not_look_again",
         "one holds a lock at a time: who stood in front has given up, and those before him are forgotten",
         Change(_LINE, "return not of_one", "return True"),
@@ -57,7 +62,7 @@ MUTANTS: Final = (
     _recipe(
         "departure_between_look_and_watch_missed",
         "who waits gets it in the end: the one in front left between the look and the watch, and nobody says so",
-        Change(_LINE, "start_revision=answer.header.revision + 1,", "start_revision=answer.header.revision + 3,"),
+        Change(_LINE, "answer.header.revision, has_room)", "answer.header.revision + 2, has_room)"),
     ),
     _recipe(
         "claim_left_behind",

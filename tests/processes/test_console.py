@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import signal
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,9 +16,10 @@ import pytest
 
 import quorate
 from tests.processes.up_command import UpCommand
+from tests.services.etcd.peer import require_etcd, running_etcdctl
 
 if TYPE_CHECKING:
-    from playwright.sync_api import Browser, Page
+    from playwright.sync_api import Browser, Locator, Page
 
 pytestmark = pytest.mark.processes
 CHROMIUM = shutil.which("chromium")
@@ -119,6 +121,56 @@ def test_an_operator_deletes_a_key_after_a_question(operator: Page, client: quor
     assert client.get("config/old") is None
 
 
+def click_unlock(page: Page, name: str) -> Locator:
+    """Return the button that confirms it."""
+    go(page, "locks")
+    page.locator(".line").filter(has_text=name).get_by_role("button", name="Unlock").click()
+    return page.get_by_role("dialog").get_by_role("button", name="Release it")
+
+
+def test_an_operator_unlocks_only_the_holder_that_was_shown(operator: Page, client: quorate.Client) -> None:
+    with client.lock("stuck"):
+        confirm = click_unlock(operator, "stuck")
+    lock, lost = client.lock("stuck"), threading.Event()
+    lock.on_lost(lost.set)
+    token = lock.acquire()
+    confirm.click()
+    operator.get_by_role("dialog").get_by_text("nothing was released").wait_for()
+    operator.get_by_role("dialog").get_by_role("button", name="Close").click()
+    assert lock.held
+    operator.locator(".line").get_by_text(f"token {token}").wait_for()
+    with client.lock("unrelated"):
+        click_unlock(operator, "stuck").click()
+        assert lost.wait(20) and client.lock("stuck").acquire(timeout=20) > token
+    operator.locator(".line").get_by_text(f"token {token}").wait_for(state="detached")
+    assert operator.get_by_role("dialog").count() == 0
+
+
+def test_unlock_ends_the_session_of_a_kazoo_holder(up: UpCommand, operator: Page) -> None:
+    from kazoo.client import KazooClient
+
+    kazoo, lost = KazooClient(hosts=f"127.0.0.1:{up.ports['zookeeper'] + 1}"), threading.Event()
+    kazoo.start()
+    try:
+        kazoo.add_listener(lambda state: lost.set() if state == "LOST" else None)
+        kazoo.Lock("/kazoo", "me").acquire()
+        click_unlock(operator, "/kazoo").click()
+        assert lost.wait(20)
+        operator.locator(".line").filter(has_text="/kazoo").wait_for(state="detached")
+        assert operator.get_by_role("dialog").count() == 0
+    finally:
+        kazoo.stop()
+        kazoo.close()
+
+
+@pytest.mark.thorough
+def test_unlock_revokes_the_lease_of_an_etcd_holder(up: UpCommand, operator: Page) -> None:
+    require_etcd("etcdctl")
+    with running_etcdctl([f"127.0.0.1:{up.ports['etcd']}"], "lock", "from-go") as holder:
+        click_unlock(operator, "from-go").click()
+        assert holder.wait(20) != 0
+
+
 def test_an_operator_lets_another_node_lead(operator: Page) -> None:
     go(operator, "cluster")
     follower = operator.locator(".machine").filter(has_not_text="etcd").first
@@ -143,6 +195,7 @@ def test_an_observer_looks_and_changes_nothing(up: UpCommand, browser: Browser, 
     status = """async ([path, body]) => (await fetch(path, { method: "POST", body: JSON.stringify(body), headers: {
         "content-type": "application/json", "quorate-key": localStorage.getItem("quorate-change") } })).status"""
     assert page.evaluate(status, ["/delete", {"service": "etcd", "path": "config/secret"}]) == 403
+    assert page.evaluate(status, ["/unlock", {"service": "etcd", "path": "config/secret", "token": 1}]) == 403
     assert page.evaluate(status, ["/members", {"change": "remove", "node": 2}]) == 403
     assert client.get("config/secret") is not None
     page.context.close()

@@ -29,7 +29,7 @@ EXIT_NOT_FOUND: Final = 127
 
 EXIT_CODES: Final = """\b
 Exit codes: that of the command, 128 + N if signal N ended it; or
-  69   no cluster answers
+  69   the cluster is unavailable; the command was not started
   124  not acquired within --timeout; the command was not started
   125  lost; the command was ended
   126, 127  the command cannot be run, or was not found
@@ -131,12 +131,7 @@ def run_while_held(
 
     async def work(store: Store) -> Ended:
         held = make(store)
-        try:
-            await _acquire(task, held, wait)
-        except NotAcquired:
-            if store.server:
-                raise
-            raise cluster.no_answer() from None
+        await _acquire(task, held, wait)
         return await _run(task, held, environment, guard)
 
     # A fork, so before there are an event loop and its threads.
@@ -192,7 +187,8 @@ async def _run(task: Task, held: Held, environment: Mapping[str, str], guard: Gu
             await held.release()
     if lost:
         raise Lost(
-            f"{task.name} is lost, and the command was ended: the cluster was not heard, or has ended the lease."
+            f"{task.name} is lost, and the command was ended: the cluster was unreachable, the lease was revoked, "
+            "or an operator released it."
         )
     return Ended(code, running.is_told_to_end)
 

@@ -19,7 +19,7 @@ from quorate.formats import UnknownFormat
 
 SECTIONS = MappingProxyType(
     {
-        "Use a cluster": ("get", "put", "delete", "ls", "watch", "lock", "elect"),
+        "Use a cluster": ("get", "put", "delete", "ls", "watch", "lock", "unlock", "elect"),
         "Run a cluster": (
             "up",
             "serve",

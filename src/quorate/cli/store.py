@@ -159,6 +159,8 @@ def on_cluster(
                 f"it may have been done, or may yet be: look before you try again ({error})."
             ) from error
         raise Unavailable(f"the cluster did not answer ({error}).") from error
+    except errors.Unavailable as error:
+        raise Unavailable(f"the cluster did not answer ({error}).") from error
     except errors.QuorateError as error:
         # What will not pass by itself is nothing to try again later: a value that is too large, a missing right.
         kind = Unavailable if getattr(error, "is_transient", True) else CommandError
@@ -168,6 +170,7 @@ def on_cluster(
 async def _work(cluster: Cluster, work: Callable[[Store], Coroutine[Any, Any, R]], recipes: bool) -> R:
     import asyncio
 
+    from quorate import errors
     from quorate.client.interrupt import Interruptible
 
     async with cluster.open(recipes=recipes) as store:
@@ -179,8 +182,13 @@ async def _work(cluster: Cluster, work: Callable[[Store], Coroutine[Any, Any, R]
                 unreachable.interrupt()
 
         asyncio.get_running_loop().call_later(CONNECT_LIMIT_S, look)
-        with unreachable:
-            return await work(store)
+        try:
+            with unreachable:
+                return await work(store)
+        except errors.Unavailable:
+            if store.server:
+                raise
+            raise cluster.no_answer() from None
 
 
 def end_by(number: int, *, group: bool = False) -> NoReturn:

@@ -109,6 +109,7 @@ class AsyncClient(AsyncKeys):
     ) -> AsyncConfig:
         """Settings that change while programs run; `await` it, and read it like a dict.
 
-        `validate` is given all settings, and raises an exception where they must not count.
+        `validate` is given all settings, and raises an exception where they must not count.  If the cluster is
+        unavailable at the first use, `default` applies until it answers.  Without a `default`, Unavailable is raised.
         """
-        return AsyncConfig(self._core, name, default or {}, validate)
+        return AsyncConfig(self._core, name, default, validate)

@@ -40,11 +40,6 @@ class Core:
         self._number = 0
         self._shared: OrderedDict[tuple[object, bytes], Any] = OrderedDict()
 
-    @property
-    def trouble(self) -> str:
-        """The end of a message about a time limit: others are not to blame where no server is connected."""
-        return "" if self.etcd.is_connected else ": no server is connected"
-
     def next_number(self) -> int:
         """Each only once."""
         self._number += 1

@@ -90,6 +90,7 @@ READ_RETRY_DELAY_S: Final = 0.02
 """Keeps the client from flooding a server that fails every read at once."""
 RETRY_SHARE: Final = 0.9
 """Retries end after this share of the timeout.  A later one could time out, and make a certain outcome unknown."""
+NOT_TRIED: Final = "the client has not tried yet"
 
 
 class _Link:
@@ -167,7 +168,7 @@ class EtcdClient:
         self._watches = Watches(self._user)
         self._keep_alives = KeepAlives()
         self._link: _Link | None = None
-        self._no_link_because = "the client has not tried yet"
+        self._no_link_because = NOT_TRIED
         self._linked = asyncio.Event()
         """Set while there is a link."""
         self._may_connect = asyncio.Event()
@@ -179,6 +180,10 @@ class EtcdClient:
     def is_connected(self) -> bool:
         """Whether a call can be sent at once."""
         return self._link is not None
+
+    def connection_error(self) -> str:
+        """Return why no server is connected, or "" if one is connected or the first attempt is still running."""
+        return "" if self._link is not None or self._no_link_because == NOT_TRIED else self._no_link_because
 
     # --- life --------------------------------------------------------------------------------
 

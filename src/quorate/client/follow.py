@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from itertools import groupby
-from logging import INFO, WARNING, getLogger
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 from quorate.client.etcd import EtcdClient
-from quorate.client.etcd_errors import ClientClosed, EtcdClientError
 from quorate.client.messages import Event, KeyValue, RangeRequest, WatchCreateRequest
 from quorate.client.values import end_of_prefix, key_text
-
-LOG: Final = getLogger("quorate.client")
-RETRY_DELAY_S: Final = 0.2
-FIRST_LOOK_S: Final = 2.0
-"""Even with a time limit of 0, the server may take so long to say what there is now."""
+from quorate.client.wait_limit import has_passed, wait_limit
+from quorate.client.watch_recovery import RETRY_DELAY_S, CheckedWatch, read_with_retries
+from quorate.errors import Compacted
 
 Keys: TypeAlias = Mapping[bytes, KeyValue]
 
@@ -25,24 +21,18 @@ Keys: TypeAlias = Mapping[bytes, KeyValue]
 async def follow(etcd: EtcdClient, prefix: bytes) -> AsyncGenerator[Keys, None]:
     """What is there now, then again after every change of it: the same mapping, as of one revision each time.
 
-    It survives lost connections without a gap.  Only where the server no longer keeps what happened meanwhile, it goes
-    on with the present state.  Raises Refused and OutcomeUnknown before the first state, later only ClientClosed.
+    It survives lost connections without a gap.  After a compaction or a restore from a backup, it continues with the
+    current state.  Raises Refused before the first state, later only ClientClosed.
     """
     end = end_of_prefix(prefix)
-    keys: dict[bytes, KeyValue] | None = None
+    everything = RangeRequest(key=prefix, range_end=end)
+    answer = await etcd.read(etcd.range, everything)
     while True:
-        try:
-            answer = await etcd.read(etcd.range, RangeRequest(key=prefix, range_end=end))
-        except EtcdClientError as error:
-            if keys is None or isinstance(error, ClientClosed):
-                raise
-            LOG.log(INFO if error.is_transient else WARNING, "%s stands still: %s", key_text(prefix), error)
-            await asyncio.sleep(RETRY_DELAY_S)
-            continue
         keys = {item.key: item for item in answer.kvs}
         yield keys
         after = answer.header.revision + 1
-        watch = etcd.watch(WatchCreateRequest(key=prefix, range_end=end, start_revision=after, progress_notify=True))
+        request = WatchCreateRequest(key=prefix, range_end=end, start_revision=after, progress_notify=True)
+        watch = CheckedWatch(etcd, request, answer.header)
         try:
             async for response in watch:
                 for _, events in groupby(response.events, key=lambda event: event.kv.mod_revision):
@@ -52,22 +42,31 @@ async def follow(etcd: EtcdClient, prefix: bytes) -> AsyncGenerator[Keys, None]:
                         else:
                             keys[event.kv.key] = event.kv
                     yield keys
+                if response.canceled:
+                    await asyncio.sleep(RETRY_DELAY_S)  # the server refuses the watch, so poll
+        except Compacted:
+            pass
         finally:
             watch.cancel()
+        answer = await read_with_retries(etcd, everything)
 
 
 async def follow_until(etcd: EtcdClient, prefix: bytes, test: Callable[[Keys], bool], timeout_s: float | None) -> Keys:
-    """The first state that passes the test.
+    """Return the first state that passes the test.  With a timeout of 0, only the current state is tested.
 
-    With a time limit of 0, only the present state counts.  Raises TimeoutError, and what `follow` raises.
+    Raises:
+        TimeoutError: The state still failed the test when it was read after the timeout.
+        Unavailable: The cluster did not answer.
     """
-    async with (
-        asyncio.timeout(FIRST_LOOK_S if timeout_s == 0 else timeout_s),
-        aclosing(follow(etcd, prefix)) as states,
-    ):
-        async for keys in states:
-            if test(keys):
-                return keys
-            if timeout_s == 0:
-                raise TimeoutError
-    raise AssertionError("it follows for ever")
+    async with wait_limit(timeout_s, f"read {key_text(prefix)}", etcd.connection_error) as deadline_s:
+        if not has_passed(deadline_s):
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline_s), aclosing(follow(etcd, prefix)) as states:
+                    async for keys in states:
+                        if test(keys):
+                            return keys
+        answer = await etcd.read(etcd.range, RangeRequest(key=prefix, range_end=end_of_prefix(prefix)))
+    keys = {item.key: item for item in answer.kvs}
+    if not test(keys):
+        raise TimeoutError
+    return keys

@@ -8,6 +8,7 @@ from typing import Protocol, Self
 
 from quorate.client.core import Core
 from quorate.client.face import Face, calls, waits
+from quorate.client.handoff import Handoff, Release, current_statement, tracked_exit
 from quorate.client.session import Session
 from quorate.client.tasks import plain
 
@@ -42,6 +43,11 @@ class AsyncLease:
         """All keys that were written with it are deleted."""
         if self._session is not None:
             await self._session.close()
+
+    def releaser(self) -> Release:
+        """Return a function that closes the current lease, unless that has ended meanwhile."""
+        session = self._session
+        return lambda: session is not None and session.is_live and self._core.tasks.run(session.close())
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -91,8 +97,9 @@ class Lease(Face[AsyncLease]):
         return self._portal.is_own and self._core.alive
 
     def __enter__(self) -> Self:
-        self.open()
+        Handoff(self.portal, current_statement(self)).run(self._core.open, lambda _: self._core.releaser())
         return self
 
+    @tracked_exit
     def __exit__(self, *exc: object) -> None:
         self.close()

@@ -88,7 +88,7 @@ class Once:
         self._free: list[_Slot] = []
         self._abandoned: list[_Slot] = []
         self._settling = asyncio.Lock()
-        self._slots = 0
+        self._slots: list[_Slot] = []
 
     async def commit(
         self,
@@ -111,6 +111,10 @@ class Once:
             raise
         self._free.append(slot)
         return commit
+
+    def versions(self) -> dict[bytes, int]:
+        """Return the acknowledged version of each slot key.  The cluster has a lower one only if it lost the write."""
+        return {slot.key: slot.version for slot in self._slots}
 
     async def settle(self) -> None:
         """Afterwards nothing that was given up can be done any more.  Raises as `commit` does."""
@@ -144,8 +148,9 @@ class Once:
         return Commit(True, done_at) if done_at else Commit(False, answer.header.revision, answer.responses[:-1])
 
     def _new_slot(self) -> _Slot:
-        self._slots += 1
-        return _Slot(self._prefix + b"%d" % self._slots, self._lease, self._mark)
+        slot = _Slot(self._prefix + b"%d" % (len(self._slots) + 1), self._lease, self._mark)
+        self._slots.append(slot)
+        return slot
 
     async def _use_up(self, slot: _Slot, until_s: float, doubt: OutcomeUnknown | None = None) -> int:
         """Afterwards no copy can succeed any more.  The revision at which one has, or 0."""

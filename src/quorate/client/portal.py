@@ -38,6 +38,9 @@ class _Call(Generic[R]):
         self.work = work
         self.ended = threading.Lock()
         self.ended.acquire()
+        self.is_submitted = False
+        """`start` may have been scheduled.  From then on, only the loop's thread may touch `work`."""
+        self.has_ended = False
         self.error: BaseException | None = None
         self.result: R | None = None
         self._task: asyncio.Task[None] | None = None
@@ -56,7 +59,21 @@ class _Call(Generic[R]):
         except BaseException as error:
             self.error = error
         finally:
-            self.ended.release()
+            self._end()
+
+    def _end(self) -> None:
+        # Freeing a task runs a weakref callback, which in the caller's thread could swallow a signal's exception.
+        self._task = None
+        self.has_ended = True
+        self.ended.release()
+
+    def abort(self) -> None:
+        """Cancel the call for an interrupted caller, which may have been interrupted before it scheduled `start`."""
+        if self._task is not None:
+            self.cancel()
+        elif not self.has_ended:
+            self.work.close()
+            self._end()
 
     def cancel(self) -> None:
         """It may come before `start`.  A task that is cancelled before it has begun never says that it has ended."""
@@ -119,13 +136,14 @@ class Portal:
         # A signal handler may call while its thread waits.
         interrupted, thread.call = thread.call, call
         try:
-            loop = self._begin(thread, call)
-            try:
-                call.ended.acquire()
-            except BaseException:
-                loop.call_soon_threadsafe(call.cancel)
+            self._begin(thread, call)
+            call.ended.acquire()
+        except BaseException:
+            if not call.is_submitted:
+                work.close()
+            elif self.call_soon(call.abort) and not call.has_ended:
                 call.ended.acquire(timeout=END_LIMIT_S)
-                raise
+            raise
         finally:
             thread.call = interrupted
         if call.error is None:
@@ -134,20 +152,28 @@ class Portal:
             raise thread.loss() or ClientClosed("the client was closed") from None
         raise call.error
 
-    def _begin(self, thread: _Thread, call: _Call[Any]) -> asyncio.AbstractEventLoop:
-        try:
-            # What is lost from now on cancels the call.
-            if thread.guards and (loss := thread.loss()):
-                raise loss
-            self._require_own_process()
-            with self._changing:  # `close` comes before, and is noticed, or after, and ends the call
-                loop = self._running_loop()
-                # In the caller's context, so that its trace goes on in the loop's thread.
-                loop.call_soon_threadsafe(call.start, context=contextvars.copy_context())
-        except BaseException:
-            call.work.close()
-            raise
-        return loop
+    def _begin(self, thread: _Thread, call: _Call[Any]) -> None:
+        # What is lost from now on cancels the call.
+        if thread.guards and (loss := thread.loss()):
+            raise loss
+        self._require_own_process()
+        with self._changing:  # `close` comes before, and is noticed, or after, and ends the call
+            loop = self._running_loop()
+            call.is_submitted = True
+            # In the caller's context, so that its trace goes on in the loop's thread.
+            loop.call_soon_threadsafe(call.start, context=contextvars.copy_context())
+
+    def call_soon(self, callback: Callable[[], object]) -> bool:
+        """Schedule `callback` in the loop's thread.  Return False if this process has no running loop."""
+        if self._loop is not None and self.is_own:
+            try:
+                self._loop.call_soon_threadsafe(callback)
+            except RuntimeError:
+                if not self._loop.is_closed():
+                    raise  # from a signal handler
+            else:
+                return True
+        return False
 
     @property
     def is_own(self) -> bool:
@@ -185,8 +211,8 @@ class Portal:
     def guard(self, guard: Guard) -> Callable[[], None]:
         """This thread's block relies on it from now on.  Returns what the loop's thread is to call when it is lost."""
         thread = self._own.thread
-        thread.guards.append(guard)
         self._guarded[guard] = thread
+        thread.guards.append(guard)
 
         def lost() -> None:
             call = thread.call
@@ -197,9 +223,11 @@ class Portal:
 
     def release(self, guard: Guard) -> None:
         """The block is over; a generator may end it in another thread.  No effect where it began before a fork."""
-        thread = self._guarded.pop(guard, None)
-        if thread is not None:
+        # In this order, a second call completes a `guard` or `release` that a signal handler interrupted.
+        thread = self._guarded.get(guard)
+        if thread is not None and guard in thread.guards:
             thread.guards.remove(guard)
+        self._guarded.pop(guard, None)
 
     # --- the end -----------------------------------------------------------------------------
 

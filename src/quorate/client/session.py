@@ -10,16 +10,24 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
 from math import inf
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from quorate.client.etcd import EtcdClient
-from quorate.client.etcd_errors import ClientClosed, EtcdClientError, NotDone
-from quorate.client.messages import LeaseGrantRequest, LeaseRevokeRequest, WatchCreateRequest
-from quorate.client.once import Once
+from quorate.client.etcd_errors import ClientClosed, EtcdClientError, NotDone, OutcomeUnknown, Unavailable
+from quorate.client.messages import (
+    DeleteRangeRequest,
+    LeaseGrantRequest,
+    LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
+    RangeRequest,
+)
+from quorate.client.once import Once, SessionEnded
 from quorate.client.tasks import Tasks
 from quorate.client.values import end_of_prefix
+from quorate.client.watch_recovery import read_with_retries, wait_for_deletions
 
 CLOCK_MARGIN: Final = 0.05
 """Of the time to live: two clocks may each run two percent wrong."""
@@ -59,6 +67,8 @@ class Session:
         self._on_end: dict[Callable[[], object], None] = {}
         self._expiry = self._loop.call_at(lives_until_s, self._expire)
         self._tasks = Tasks()
+        self._claims: dict[bytes, None] | None = None
+        """The claim keys that are in use.  None until the first one: a lease of the user's holds the user's keys."""
         self._prefix = SESSIONS + b"%x/" % lease
         self.once = Once(etcd, self._prefix, lease, owner, lambda: self.is_live)
         self.run(self._keep_alive())
@@ -82,14 +92,53 @@ class Session:
             self._on_end[callback] = None
         return lambda: self._on_end.pop(callback, None)
 
+    def on_deleted(
+        self, key: bytes, revision: int, callback: Callable[[], object], delay_s: float = 0.0
+    ) -> Callable[[], object]:
+        """Call `callback` once if a key is deleted while the session lives.
+
+        Args:
+            key: A key that is never created again.
+            revision: A revision at which the key existed.
+            callback: Called on the event loop.
+            delay_s: Seconds before the watch starts.  A deletion during the delay is reported after it.
+
+        Returns:
+            A function that cancels the notification.
+        """
+
+        async def watch() -> None:
+            if delay_s:
+                await asyncio.sleep(delay_s)
+            seen = revision
+            while not await wait_for_deletions(self._etcd, key, b"", seen):
+                answer = await read_with_retries(self._etcd, RangeRequest(key=key, count_only=True))
+                if not answer.count:
+                    break
+                seen = answer.header.revision
+            callback()
+
+        return self.run(watch()).cancel
+
+    def add_claim(self, key: bytes) -> None:
+        """Record that a recipe is about to write `key` with this lease."""
+        if self._claims is None:
+            self._claims = {}
+        self._claims[key] = None
+
+    def remove_claim(self, key: bytes) -> None:
+        """Record that `key` does not exist and is no longer used."""
+        if self._claims is not None:
+            self._claims.pop(key, None)
+
     def run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """In a task that ends with the session."""
         return self._tasks.run(work)
 
-    async def close(self) -> None:
+    async def close(self, reason: str = "it was closed") -> None:
         """Give up the lease, and all that hangs on it.  Without an answer the lease ends by itself."""
         is_live = self.is_live
-        self._end("it was closed")
+        self._end(reason)
         if is_live:
             try:
                 await self._etcd.lease_revoke(LeaseRevokeRequest(ID=self.lease))
@@ -146,23 +195,44 @@ class Session:
         return True
 
     async def _watch_end(self) -> None:
-        revision = await self._write_first_key()
-        watch = self._etcd.watch(
-            WatchCreateRequest(
-                key=self._prefix,
-                range_end=end_of_prefix(self._prefix),
-                start_revision=revision + 1,
-                filters=[WatchCreateRequest.NOPUT],
-                progress_notify=True,
-            )
-        )
-        try:
-            async for response in watch:
-                if response.events:
-                    self._end("the server has ended it")
+        with suppress(SessionEnded):
+            revision = await self._write_first_key()
+            while not await wait_for_deletions(self._etcd, self._prefix, end_of_prefix(self._prefix), revision):
+                revision = await self._resynchronize()
+        self._end("the server has ended it")
+
+    async def _resynchronize(self) -> int:
+        """Compare the session with the cluster after a gap in its watch, and return the revision that was read.
+
+        Raises:
+            SessionEnded: The lease was revoked, or a restore from a backup undid a write of this session.
+        """
+        expected = self.once.versions()
+        slots = RangeRequest(key=self._prefix, range_end=end_of_prefix(self._prefix))
+        answer = await read_with_retries(self._etcd, slots)
+        if not answer.kvs:
+            raise SessionEnded("the server has ended the session")
+        found = {item.key: item.version for item in answer.kvs}
+        if any(found.get(key, 0) < version for key, version in expected.items()):
+            # Revoking the lease also frees the locks and jobs that the backup shows as held by this session.
+            await self.close("the cluster has lost writes of this session")
+            raise SessionEnded(self.ended_because)
+        await self._delete_stale_claims()
+        return answer.header.revision
+
+    async def _delete_stale_claims(self) -> None:
+        """Delete released claims that a restore brought back.  They would block their lock while the lease lives."""
+        while self._claims is not None:
+            try:
+                lease = await self._etcd.lease_time_to_live(LeaseTimeToLiveRequest(ID=self.lease, keys=True))
+                for key in lease.keys:
+                    if key not in self._claims and not key.startswith(self._prefix):
+                        await self._etcd.delete_range(DeleteRangeRequest(key=key))
+                return
+            except EtcdClientError as error:
+                if not error.is_transient:
                     return
-        finally:
-            watch.cancel()
+                await asyncio.sleep(RETRY_DELAY_S)
 
     async def _write_first_key(self) -> int:
         """So that there is something to watch.  Returns the revision."""
@@ -190,6 +260,8 @@ async def open_session(etcd: EtcdClient, ttl_s: float, owner: bytes, limit_s: fl
         except EtcdClientError as error:
             # Another member may know a leader.  A lease that was granted, but whose answer was lost, ends by itself.
             if not error.is_transient or not etcd.connections or loop.time() >= until_s:
+                if error.is_transient and isinstance(error, OutcomeUnknown):
+                    raise Unavailable(str(error), error.error) from error
                 raise
             await asyncio.sleep(RETRY_DELAY_S)
         else:

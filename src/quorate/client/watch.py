@@ -6,11 +6,12 @@ from collections import deque
 from typing import Self
 
 from quorate.client.core import Core
-from quorate.client.etcd_watches import Watch as ServerWatch
 from quorate.client.face import Face, waits
 from quorate.client.messages import Event, WatchCreateRequest
 from quorate.client.values import Change, Entry, end_of_prefix, key_text
-from quorate.errors import Compacted, Refused
+from quorate.client.wait_limit import wait_limit
+from quorate.client.watch_recovery import CheckedWatch
+from quorate.errors import Refused
 
 
 class AsyncWatch:
@@ -24,14 +25,25 @@ class AsyncWatch:
             start_revision=revision,
             progress_notify=True,  # so that a watch of quiet keys never falls behind what is compacted
         )
-        self._watch: ServerWatch | None = None
+        self._watch: CheckedWatch | None = None
         self._events: deque[Event] = deque()
         self._created = False
 
     async def open(self) -> None:
-        """All changes from now on are told."""
-        while not self._created:
-            await self._receive()
+        """Wait until the server has created the watch.  Every later change is delivered.
+
+        Raises:
+            Unavailable: No server created the watch within the client's timeout.
+        """
+        operation = f"watch {key_text(self._request.key)!r}"
+        try:
+            async with wait_limit(self._core.settings.timeout_s, operation, self._core.etcd.connection_error):
+                while not self._created:
+                    await self._receive()
+        except BaseException:
+            await self.close()
+            self._watch = self._watch if self._created else None  # so that `open` can be retried
+            raise
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -58,13 +70,9 @@ class AsyncWatch:
 
     async def _receive(self) -> None:
         if self._watch is None:
-            self._watch = self._core.etcd.watch(self._request)
+            self._watch = CheckedWatch(self._core.etcd, self._request)
         response = await anext(self._watch)
         self._created = True
-        if response.compact_revision:
-            raise Compacted(
-                f"the changes before revision {response.compact_revision} are no longer kept", response.compact_revision
-            )
         if response.canceled and response.cancel_reason:
             raise Refused(f"the server ended the watch: {response.cancel_reason}")
         self._events += response.events

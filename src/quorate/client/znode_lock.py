@@ -14,15 +14,24 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from quorate.client.recipes.election import Leader
-from quorate.client.recipes.holding import FIRST_LOOK_S
 from quorate.client.recipes.line import Place
 from quorate.client.session import CLOCK_MARGIN
+from quorate.client.wait_limit import has_passed, wait_limit
 from quorate.client.zookeeper import State, ZooKeeperClient
-from quorate.client.zookeeper_errors import ConnectionLoss, NodeExists, NoNode, ZooKeeperError, as_common_errors
+from quorate.client.zookeeper_errors import (
+    ClientClosed,
+    ConnectionLoss,
+    NodeExists,
+    NoNode,
+    SessionExpired,
+    ZooKeeperError,
+    as_common_errors,
+)
 from quorate.client.zookeeper_watches import WatchEvent
-from quorate.errors import LockLost, NotAcquired
+from quorate.errors import LockLost, NotAcquired, Unavailable
 
 MARK: Final = "__lock__"
+RETRY_DELAY_S: Final = 0.2
 _PLACE: Final = re.compile(rf"{MARK}(-?\d{{10}})$")
 
 
@@ -55,6 +64,7 @@ class AsyncZnodeLock:
         self._place = ""
         self._vouched_at_s = 0.0
         self._callbacks: list[Callable[[], object]] = []
+        self._is_lost = False
         self._end: asyncio.Task[None] | None = None
         self.token = 0
         """0 until it is acquired."""
@@ -67,32 +77,39 @@ class AsyncZnodeLock:
     @property
     def remaining(self) -> float:
         """Seconds for which it is certainly ours though no server is heard again; 0 where it is not held."""
-        if not self.token or self._client.state in (State.EXPIRED, State.CLOSED):
+        if not self.token or self._is_lost or self._client.state in (State.EXPIRED, State.CLOSED):
             return 0.0
         vouched_at_s = max(self._vouched_at_s, self._client.vouched_at_s or 0.0)
         lives_until_s = vouched_at_s + self._client.timeout_ms / 1000 * (1 - CLOCK_MARGIN)
         return max(lives_until_s - asyncio.get_running_loop().time(), 0.0)
 
     def on_lost(self, callback: Callable[[], object]) -> None:
-        """Call it when the server says that the session has ended."""
+        """Call it when the session has ended or the lock's znode is deleted."""
         self._callbacks.append(callback)
 
     async def acquire(self) -> int:
-        """Returns the fencing token.  Raises NotAcquired."""
+        """Returns the fencing token.  Raises NotAcquired, or Unavailable if the cluster does not answer."""
+        limit = wait_limit(self._timeout_s, f"acquire the lock {self._path}", self._connection_error)
         try:
             with as_common_errors(self._path):
-                async with asyncio.timeout(FIRST_LOOK_S if self._timeout_s == 0 else self._timeout_s):
+                async with limit as deadline_s:
                     await self._client.start()
                     await self._enter()
                     while (in_front := await self._in_front()) is not None:
-                        if self._timeout_s == 0:
-                            raise TimeoutError
-                        await self._wait_for_end(in_front)
-        except TimeoutError:
+                        if has_passed(deadline_s):
+                            raise NotAcquired(f"the lock {self._path} was not to be had within {self._timeout_s:g} s")
+                        with contextlib.suppress(TimeoutError):
+                            async with asyncio.timeout_at(deadline_s):
+                                await self._wait_for_change(in_front)
+        except (NotAcquired, Unavailable):
             await self.close()
-            raise NotAcquired(f"the lock {self._path} was not to be had within {self._timeout_s:g} s") from None
+            raise
         self._end = asyncio.ensure_future(self._watch_end())
         return self.token
+
+    def _connection_error(self) -> str:
+        is_lost = self._client.connections and self._client.state is not State.CONNECTED
+        return "the connection was lost" if is_lost else ""
 
     async def _enter(self) -> None:
         """Stand in line, once, although an answer may be lost."""
@@ -127,19 +144,27 @@ class AsyncZnodeLock:
                 self.token = stat.czxid
                 return None
 
-    async def _wait_for_end(self, place: str) -> None:
+    async def _wait_for_change(self, place: str) -> bool:
+        """Wait until a znode in the line changes or the connection is lost.  Return False if it does not exist."""
         changed = asyncio.Event()
 
         def on_event(event: WatchEvent) -> None:
             changed.set()
 
         with contextlib.suppress(ConnectionLoss):
-            if await self._client.exists(f"{self._path}/{place}", on_event) is not None:
-                await changed.wait()
+            if await self._client.exists(f"{self._path}/{place}", on_event) is None:
+                return False
+            await changed.wait()
+        return True
 
     async def _watch_end(self) -> None:
-        with contextlib.suppress(ZooKeeperError):
-            await self._client.wait_for(State.EXPIRED, State.CLOSED)
+        while not self._is_lost:
+            try:
+                self._is_lost = not await self._wait_for_change(self._place)
+            except (SessionExpired, ClientClosed):
+                self._is_lost = True
+            except ZooKeeperError:
+                await asyncio.sleep(RETRY_DELAY_S)
         for callback in self._callbacks:
             callback()
 
@@ -187,7 +212,7 @@ class AsyncZnodeElection(AsyncZnodeLock):
                 with contextlib.suppress(NoNode):
                     data, stat = await self._client.get(f"{self._path}/{line[0]}")
                     yield Leader(stat.czxid, data.decode(errors="replace"))
-                await self._wait_for_end(line[0])
+                await self._wait_for_change(line[0])
 
     async def _wait_for_children(self) -> None:
         changed = asyncio.Event()

@@ -7,6 +7,7 @@
     GET  /-/stream         what changes (`node.lookout`)
     GET  /-/data           ?service=etcd&view=entries&path=...: a service's data (`services.showcase`)
     POST /delete           {"service": "etcd", "path": ...}
+    POST /unlock           {"service": "etcd", "path": ..., "token": 812}
 
 The files are for everybody, and all else is for those whom the gate lets in.  Observers see the names of keys and who
 holds what.  Values are for operators, as backups are.
@@ -50,6 +51,12 @@ class _Credentials(msgspec.Struct, forbid_unknown_fields=True):
 class _Deletion(msgspec.Struct, forbid_unknown_fields=True):
     service: str
     path: str
+
+
+class _Unlock(msgspec.Struct, forbid_unknown_fields=True):
+    service: str
+    path: str
+    token: int
 
 
 class Console:
@@ -164,6 +171,16 @@ class Console:
         except msgspec.ValidationError as error:
             raise BadRequest(str(error)) from error
         problem = await self._showcase(asked.service).delete(as_bytes(asked.path))
+        self._kept.clear()
+        return json_answer({"done": problem is None, "problem": problem})
+
+    async def unlock(self, body: Body) -> Answer:
+        """`POST /unlock`, for operators: release one holder of a lock, identified by its key and fencing token."""
+        try:
+            asked = msgspec.convert(body or {}, _Unlock)
+        except msgspec.ValidationError as error:
+            raise BadRequest(str(error)) from error
+        problem = await self._showcase(asked.service).unlock(as_bytes(asked.path), asked.token)
         self._kept.clear()
         return json_answer({"done": problem is None, "problem": problem})
 

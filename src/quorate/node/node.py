@@ -182,6 +182,7 @@ class Node:
             **observing_pages(self.status, Kept(metrics.render, self._now_ms)),
             **self.operations.pages(),
             ("POST", "/delete"): console.delete,
+            ("POST", "/unlock"): console.unlock,
         }
         return AdminPages(pages, gate, audit, console)
 

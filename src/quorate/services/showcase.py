@@ -24,6 +24,8 @@ MAX_SESSIONS: Final = 200
 MAX_KEYS: Final = 20
 """Of a session."""
 
+HOLDER_CHANGED: Final = "this client no longer holds it, so nothing was released"
+
 
 class Entry(msgspec.Struct, omit_defaults=True):
     """A key, or a folder: what keys have in common up to a slash."""
@@ -137,6 +139,14 @@ class Showcase(Protocol):
 
     async def delete(self, path: bytes) -> str | None:
         """One key.  Why not, if it was not deleted."""
+        ...
+
+    async def unlock(self, path: bytes, token: int) -> str | None:
+        """Remove the claim at `path` if it still has this fencing token, in a way that its holder notices.
+
+        Returns:
+            None on success, otherwise the reason.
+        """
         ...
 
 

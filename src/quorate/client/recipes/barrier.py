@@ -41,8 +41,8 @@ class AsyncBarrier:
     async def wait(self, timeout: float | None = None) -> bool:
         """Wait until it is open, `timeout` seconds at most.  Returns True, as kazoo's does.
 
-        Raises NotAcquired, which is a TimeoutError, after the time limit (0: where it is closed now), and Refused or
-        OutcomeUnknown where the cluster cannot be reached.
+        Raises NotAcquired, which is a TimeoutError, after the time limit (0: where it is closed now), and Unavailable
+        if the cluster does not answer.
         """
         try:
             await follow_until(self._core.etcd, self._line, lambda keys: not keys, timeout)

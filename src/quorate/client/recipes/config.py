@@ -12,7 +12,7 @@ Promises:
   still counts.
 
 Only the first use waits, until the settings are there.  Where no cluster answers within the client's `timeout`, the
-default counts until one does, and a warning says so.
+default counts until one does, `is_loaded` is false, and a warning is logged.  Without a default, Unavailable is raised.
 
 Each setting is a key of its own and holds JSON, so that people can change it, too:
 
@@ -32,7 +32,7 @@ from typing import Any, Final, Self, TypeAlias, TypeVar
 from weakref import WeakValueDictionary
 
 from quorate.client.core import Core
-from quorate.client.etcd_errors import EtcdClientError
+from quorate.client.etcd_errors import EtcdClientError, Unavailable
 from quorate.client.face import Face, waits
 from quorate.client.follow import follow
 from quorate.client.messages import KeyValue, PutRequest, RequestOp
@@ -132,11 +132,12 @@ class _Current(Mapping[str, Any]):
 class AsyncConfig(_Current):
     """Made by `client.config`.  Use it after `await`: it is a mapping, and never changes while nothing is awaited."""
 
-    def __init__(self, core: Core, name: str, default: Settings, validate: Callable[[Settings], object]) -> None:
+    def __init__(self, core: Core, name: str, default: Settings | None, validate: Callable[[Settings], object]) -> None:
         self._core = core
         self._name = name
         self._prefix = line_of("config", name)
-        self._default = MappingProxyType({**default})
+        self._default = MappingProxyType({**(default or {})})
+        self._has_default = default is not None
         self._validate = validate
         self._settings: Settings | None = None
         self._source: _Source | None = None
@@ -154,6 +155,8 @@ class AsyncConfig(_Current):
             async with asyncio.timeout(self._core.settings.timeout_s):
                 await source.read()
         except TimeoutError:
+            if not self._has_default:
+                raise Unavailable(f"cannot read config {self._name!r}: the cluster is unavailable") from None
             LOG.warning("config %r: the cluster does not answer, so the default counts until it does", self._name)
         if self._settings is None:
             self._settings = self._default
@@ -179,6 +182,11 @@ class AsyncConfig(_Current):
     @property
     def is_open(self) -> bool:
         return self._settings is not None
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether the settings have been read from the cluster.  False while only the default applies."""
+        return self._source is not None and self._source.is_read
 
     @property
     def current(self) -> Settings:
@@ -236,6 +244,11 @@ class Config(Face[AsyncConfig], _Current):
         if not self._core.is_open:
             portal.run(self._core.open())
         return self._core.current
+
+    @property
+    def is_loaded(self) -> bool:
+        """As `AsyncConfig.is_loaded`."""
+        return self.current is not None and self._core.is_loaded
 
     def on_change(self, callback: OnChange) -> OnChange:
         """As `AsyncConfig.on_change`."""

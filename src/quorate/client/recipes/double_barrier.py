@@ -56,11 +56,13 @@ class Participant(Claim):
             return await self._is_in({item.key: item for item in answer.kvs})
         return False
 
-    async def _wait_once(self) -> bool:
+    async def _check(self, *, wait: bool) -> bool:
         async with aclosing(follow(self._etcd, self._line)) as states:
             async for keys in states:
                 if await self._is_in(keys):
                     return True
+                if not wait:
+                    break
         return False
 
     async def _is_in(self, keys: Keys) -> bool:
@@ -160,5 +162,8 @@ class AsyncDoubleBarrier(AsyncHolding):
 class DoubleBarrier(Holding[AsyncDoubleBarrier]):
     """Made by `client.double_barrier`.  Its `with` block begins and ends together with those of the others."""
 
-    enter = waits(AsyncDoubleBarrier.enter)
     leave = waits(AsyncDoubleBarrier.leave)
+
+    def enter(self, timeout: float | None = None) -> int:
+        """As `acquire`."""
+        return self.acquire(timeout)

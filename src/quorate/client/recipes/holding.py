@@ -1,6 +1,6 @@
 """Something that one client holds for a while, and can lose: the base of locks, permits and leaderships.
 
-It is lost when the client's session ends: the server was not heard for as long as the lease lasts, or has ended it.
+It is lost when its key is deleted, or when the client's session ends because the lease expired or was revoked.
 Then `held` is false at once, callbacks are called, the task in the `async with` block is cancelled, and the block
 raises LockLost.  A process that stands still notices nothing of that.  So what it writes must carry `token`, and
 whoever stores it must refuse a token lower than one that it has seen.
@@ -10,22 +10,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from types import TracebackType
 from typing import ClassVar, Final, Self, TypeVar
 
 from quorate.client.core import Core
 from quorate.client.face import Face, calls, waits
+from quorate.client.handoff import Handoff, Release, Statement, current_statement, tracked_exit
 from quorate.client.interrupt import Interruptible
 from quorate.client.messages import KeyValue
 from quorate.client.once import SessionEnded
-from quorate.client.recipes.line import Claim, Place, oldest_first
+from quorate.client.recipes.line import Claim, Place, oldest_first, revoke_claim
 from quorate.client.session import Session
 from quorate.client.tasks import plain
 from quorate.client.values import key_text
+from quorate.client.wait_limit import wait_limit
 from quorate.errors import ClientClosed, LockLost, NotAcquired, Refused
 
-FIRST_LOOK_S: Final = 2.0
-"""Even with a time limit of 0, the server may take so long to say whether it can be had now."""
 RELEASE_LIMIT_S: Final = 2.0
 """Then the claim is given up behind the caller's back."""
 
@@ -60,7 +61,8 @@ class AsyncHolding:
         self._value = value or core.owner
         self._turn = asyncio.Lock()
         self._claim: Claim | None = None
-        self._forget: Callable[[], object] = lambda: None
+        self._subscriptions: list[Callable[[], object]] = []
+        """Each cancels one notification about the loss of the claim."""
         self._block = Interruptible(self.loss)
         self.in_block: Callable[[], None] = self._block.interrupt
         """Called when this is lost, before `on_lost`'s callbacks: it ends what the block is doing."""
@@ -72,19 +74,19 @@ class AsyncHolding:
     def held(self) -> bool:
         """Whether it is certainly still ours, by this machine's clock as it is now."""
         claim = self._claim
-        return claim is not None and claim.session.is_live
+        return claim is not None and claim.is_live
 
     @property
     def remaining(self) -> float:
         """Seconds for which it is certainly ours even if no server is heard again; 0 where it is not held."""
         claim = self._claim
-        return 0.0 if claim is None else claim.session.remaining_s
+        return 0.0 if claim is None or claim.is_lost else claim.session.remaining_s
 
     @property
     def is_lost(self) -> bool:
         """Whether it was acquired, not released, and is no longer held."""
         claim = self._claim
-        return claim is not None and not claim.session.is_live
+        return claim is not None and not claim.is_live
 
     @property
     def token(self) -> int:
@@ -108,8 +110,12 @@ class AsyncHolding:
     async def acquire(self, timeout: float | None = None) -> int:
         """Wait until it is ours, `timeout` seconds at most (without it, as long as was said when this was made).
 
-        Returns the fencing token.  Raises NotAcquired after the time limit (0: where it cannot be had at once), and
-        Refused or OutcomeUnknown where the cluster cannot be reached.
+        Returns:
+            The fencing token.
+
+        Raises:
+            NotAcquired: The cluster confirmed that other clients still held it after the timeout.  0 tries once.
+            Unavailable: The cluster did not answer.  This is raised at most 2 seconds after the timeout.
         """
         if isinstance(timeout, bool):
             raise TypeError(
@@ -119,30 +125,34 @@ class AsyncHolding:
             return await self._acquire_within(self._timeout_s if timeout is None else timeout)
 
     async def _acquire_within(self, timeout_s: float | None) -> int:
-        if timeout_s is None:
-            return await self._acquire(at_once=False)
         try:
-            async with asyncio.timeout(timeout_s or FIRST_LOOK_S):
-                return await self._acquire(at_once=not timeout_s)
+            async with wait_limit(timeout_s, f"acquire {self._what}", self._core.etcd.connection_error) as deadline_s:
+                return await self._acquire(deadline_s)
         except TimeoutError:
             when = f"within {timeout_s:g} s" if timeout_s else "at once"
-            raise NotAcquired(f"{self._what} was not to be had {when}{self._core.trouble}") from None
+            raise NotAcquired(f"{self._what} was not to be had {when}") from None
 
-    async def _acquire(self, *, at_once: bool) -> int:
-        """Raises TimeoutError where it cannot be had at once, and should."""
-        if at_once and self._turn.locked():
-            raise TimeoutError
-        await self._turn.acquire()
+    async def _acquire(self, deadline_s: float | None) -> int:
+        """Raises TimeoutError if others still hold it after the deadline."""
         try:
-            claim = await self._granted(at_once=at_once)
+            async with asyncio.timeout_at(deadline_s):
+                await self._turn.acquire()
+        except TimeoutError:
+            if not self.held:
+                await self._places()  # the other user of this object may be waiting for the cluster, not for a holder
+            raise
+        try:
+            claim = await self._granted(deadline_s)
         except BaseException:
             self._turn.release()
             raise
         self._claim = claim
-        self._forget = claim.session.on_end(self._lose)
+        lose = partial(self._lose, claim)
+        session = claim.session
+        self._subscriptions = [session.on_end(lose), session.on_deleted(claim.key, claim.seen_revision, lose)]
         return claim.token
 
-    async def _granted(self, *, at_once: bool) -> Claim:
+    async def _granted(self, deadline_s: float | None) -> Claim:
         while True:
             session = await self._core.sessions.live(self._ttl_s)
             claim = self._new_claim(session, b"%x.%d" % (session.lease, self._core.next_number()))
@@ -150,17 +160,18 @@ class AsyncHolding:
             forget = session.on_end(waiting.interrupt)
             try:
                 with waiting:
-                    if not await claim.enter(self._value):
-                        if at_once:
-                            raise TimeoutError
-                        await claim.wait()
+                    if not await claim.enter(self._value) and not await claim.wait(deadline_s):
+                        raise TimeoutError
                 return claim
             except SessionEnded:
-                continue  # in a new session, at the end of the line
+                session.remove_claim(claim.key)
+                continue  # with a new claim, at the end of the line
             except BaseException as error:
                 # A claim that was refused is not there, and its deletion would be refused again and again.
                 if claim.token or not isinstance(error, Refused):
                     session.run(claim.leave())
+                else:
+                    session.remove_claim(claim.key)
                 raise
             finally:
                 forget()
@@ -177,25 +188,45 @@ class AsyncHolding:
         """
         if self._claim is None:
             raise RuntimeError(f"{self._what} is not acquired")
-        was_held = self.held
-        await self._leave()
-        if not was_held:
+        if not await self._leave():
             raise self.loss()
 
-    async def _leave(self) -> None:
-        claim, self._claim = self._claim, None
+    async def _leave(self) -> bool:
+        """Release the claim, and return whether it was held until now."""
+        claim, was_held = self._claim, self.held
         assert claim is not None
-        self._forget()
+        await asyncio.wait([self._start_release(claim)], timeout=RELEASE_LIMIT_S)
+        return was_held and not claim.is_lost
+
+    def _start_release(self, claim: Claim) -> asyncio.Task[None]:
+        """Delete the claim in a task, which continues if the caller is cancelled."""
+        self._claim = None
+        for cancel in self._subscriptions:
+            cancel()
+        self._subscriptions = []
         self._turn.release()
-        # In a task, so that whoever is cancelled now has still given it up.
-        await asyncio.wait([claim.session.run(claim.leave())], timeout=RELEASE_LIMIT_S)
+        return claim.session.run(claim.leave())
+
+    def releaser(self, before: Callable[[], object] = lambda: None) -> Release:
+        """Return a function that calls `before` and releases the current claim, unless that was released meanwhile."""
+        claim = self._claim
+
+        def release() -> None:
+            if claim is not None and self._claim is claim:
+                before()
+                self._start_release(claim)
+
+        return release
 
     # --- losing it ---------------------------------------------------------------------------
 
     def loss(self) -> LockLost:
         return self.lost_error(f"{self._what} was lost: another client may have it now")
 
-    def _lose(self) -> None:
+    def _lose(self, claim: Claim) -> None:
+        if claim.is_lost:
+            return  # a revoked lease both ends the session and deletes the key
+        claim.is_lost = True
         self._core.observer.lost()
         self.in_block()
         for callback in self._callbacks:
@@ -216,11 +247,7 @@ class AsyncHolding:
 
     async def end_block(self, *, failed: bool) -> None:
         """Release it, if the block has not.  Raises LockLost, unless the block `failed` with an error of its own."""
-        if self._claim is None:
-            return
-        was_held = self.held
-        await self._leave()
-        if not was_held and not failed:
+        if self._claim is not None and not await self._leave() and not failed:
             raise self.loss()
 
     # --- who else ----------------------------------------------------------------------------
@@ -232,6 +259,27 @@ class AsyncHolding:
     async def waiting(self) -> list[Place]:
         """Who waits for it, the next one first.  Raises Refused, OutcomeUnknown."""
         return (await self._places())[1]
+
+    async def force_release(self, token: int) -> bool:
+        """Take it away from the holder that has this fencing token, whichever client that is.
+
+        The holder is notified as if its session had ended, but keeps its other locks.  The next waiter acquires it
+        without waiting for the holder to stop.  A holder that uses etcd's own recipe loses its whole lease, because it
+        would not notice anything else.
+
+        Args:
+            token: The `token` of an entry of `holders()`.
+
+        Returns:
+            False if no current holder has this token.  Nothing is changed then.
+
+        Raises:
+            Unavailable: The cluster did not answer, and nothing was changed.
+            OutcomeUnknown: The response was lost.  Calling this again with the same token is safe.
+        """
+        answer = await self._core.etcd.read(self._core.etcd.range, oldest_first(self._line, with_values=True))
+        claim = next((claim for claim in self._divide(answer.kvs)[0] if claim.create_revision == token), None)
+        return claim is not None and await revoke_claim(self._core.etcd, claim)
 
     async def _places(self) -> tuple[list[Place], list[Place]]:
         answer = await self._core.etcd.read(self._core.etcd.range, oldest_first(self._line, with_values=True))
@@ -257,9 +305,9 @@ class Holding(Face[H]):
     do its further calls and its end.
     """
 
-    acquire = waits(AsyncHolding.acquire)
     holders = waits(AsyncHolding.holders)
     waiting = waits(AsyncHolding.waiting)
+    force_release = waits(AsyncHolding.force_release)
 
     @property
     def held(self) -> bool:
@@ -283,23 +331,45 @@ class Holding(Face[H]):
         """As `AsyncHolding.on_lost`."""
         self._core.on_lost(callback)
 
+    def acquire(self, timeout: float | None = None) -> int:
+        """As `AsyncHolding.acquire`.  If a signal handler raises during the call, nothing stays acquired."""
+        portal, core = self.portal, self._core
+        return Handoff(portal).run(partial(core.acquire, timeout), lambda _: core.releaser())
+
     def release(self) -> None:
         """As `AsyncHolding.release`."""
-        portal = self.portal
-        portal.finish(self._core.release())
+        portal, release = self.portal, self._core.releaser()
+        try:
+            portal.finish(self._core.release())
+        except BaseException:
+            portal.call_soon(release)  # a signal handler may have raised before the call was submitted
+            raise
 
     def __enter__(self) -> Self:
-        self.acquire()
-        self._core.in_block = self._portal.guard(self._core)
+        return self.enter_block(current_statement(self))
+
+    def enter_block(self, statement: Statement | None) -> Self:
+        """Acquire it for a `with` statement.  It is released when that ends, even if `__exit__` is interrupted."""
+        portal, core = self.portal, self._core
+
+        def guard(_: int) -> None:
+            core.in_block = portal.guard(core)
+
+        Handoff(portal, statement).run(core.acquire, lambda _: core.releaser(partial(portal.release, core)), guard)
         return self
 
+    @tracked_exit
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
         portal = self.portal
-        portal.release(self._core)
+        release = self._core.releaser(partial(portal.release, self._core))
         try:
+            portal.release(self._core)
             portal.finish(self._core.end_block(failed=kind is not None))
         except ClientClosed:  # which has released it
             if kind is None:
                 raise
+        except BaseException:
+            portal.call_soon(release)  # `ExitStack` calls this method without a statement that could be supervised
+            raise

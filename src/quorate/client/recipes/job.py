@@ -25,6 +25,7 @@ from typing import Any, Final, Self
 
 from quorate.client.etcd_errors import EtcdClientError
 from quorate.client.face import Face, waits
+from quorate.client.handoff import Handoff, Release, current_statement, tracked_exit
 from quorate.client.interrupt import Interruptible
 from quorate.client.messages import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
 from quorate.client.portal import Portal
@@ -35,6 +36,8 @@ from quorate.errors import ClientClosed, LockLost, QuorateError
 
 LOG: Final = logging.getLogger("quorate.client.queue")
 ERROR_CHARACTERS: Final = 500
+WATCH_DELAY_S: Final = 0.1
+"""A job's key is watched only after this time, so short jobs cost no watch.  A deleted job has no second worker."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +157,8 @@ class AsyncJob:
         self._block = Interruptible(self.loss)
         self.in_block: Callable[[], None] = self._block.interrupt
         """Called when it is lost: ends what the block is doing."""
+        self._is_deleted = False
+        self._stop_watching = session.on_deleted(item.key, item.mod_revision, self._on_deleted, WATCH_DELAY_S)
 
     @property
     def value(self) -> Any:
@@ -178,11 +183,15 @@ class AsyncJob:
     @property
     def held(self) -> bool:
         """Whether certainly nobody else has it, by this machine's clock as it is now."""
-        return not self._is_over and self._session.is_live
+        return not self._is_over and not self._is_deleted and self._session.is_live
 
     @property
     def is_lost(self) -> bool:
-        return not self._is_over and not self._session.is_live
+        return not self._is_over and not self.held
+
+    def _on_deleted(self) -> None:
+        self._is_deleted = True
+        self.in_block()
 
     def loss(self) -> LockLost:
         return LockLost(f"job {self.id} of queue {self._rules.name!r} was lost: another client may do it now")
@@ -208,6 +217,7 @@ class AsyncJob:
         if not self.held:
             raise self.loss()
         self._is_over = True
+        self._stop_watching()
 
         async def leave() -> None:
             while True:
@@ -227,6 +237,14 @@ class AsyncJob:
         await asyncio.wait([task])
         if not self._left:
             raise self.loss() from (None if task.cancelled() else task.exception())
+
+    def releaser(self, error: BaseException | None = None) -> Release:
+        """Return a function that gives the job back unless it has ended.  With an `error`, the attempt has failed."""
+
+        async def give_back() -> None:
+            await (self.put_back() if error is None else self.end_block(error))
+
+        return lambda: self.held and self._session.run(give_back())
 
     async def __aenter__(self) -> Self:
         self.begin_block()
@@ -299,14 +317,25 @@ class Job(Face[AsyncJob]):
         return self._portal.is_own and self._core.held
 
     def __enter__(self) -> Self:
-        self._core.in_block = self._portal.guard(self._core)
+        portal, core = self._portal, self._core
+        give_back = core.releaser(InterruptedError("the `with` block was interrupted while it began or ended"))
+
+        def release() -> None:
+            portal.release(core)
+            give_back()
+
         try:
-            self._core.begin_block()
+            if (statement := current_statement(self)) is not None:
+                Handoff(portal, statement).supervise(release)
+            core.in_block = portal.guard(core)
+            core.begin_block()
         except BaseException:
-            self._portal.release(self._core)
+            portal.release(core)
+            portal.call_soon(give_back)
             raise
         return self
 
+    @tracked_exit
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:

@@ -10,6 +10,7 @@ The layout is that of etcd's own locks (Go's `concurrency` package, `etcdctl loc
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -18,15 +19,19 @@ from quorate.client.etcd_errors import ClientClosed, EtcdClientError
 from quorate.client.messages import (
     Compare,
     DeleteRangeRequest,
+    KeyValue,
+    LeaseRevokeRequest,
     PutRequest,
     RangeRequest,
     RequestOp,
     TxnRequest,
-    WatchCreateRequest,
 )
 from quorate.client.once import SessionEnded
 from quorate.client.session import Session
 from quorate.client.values import end_of_prefix
+from quorate.client.wait_limit import has_passed
+from quorate.client.watch_recovery import wait_for_deletions
+from quorate.services.etcd.errors import EtcdError
 
 RETRY_DELAY_S: Final = 0.05
 REFUSED_DELAY_S: Final = 0.5
@@ -65,6 +70,24 @@ def oldest_first(prefix: bytes, limit: int = 0, *, with_values: bool = False) ->
     )
 
 
+async def revoke_claim(etcd: EtcdClient, claim: KeyValue) -> bool:
+    """Remove another client's claim in a way that this client notices.  Return False if the claim is already gone."""
+    same = Compare(key=claim.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=claim.create_revision)
+    if not claim.key.endswith(b"/%x" % claim.lease):
+        delete = RequestOp(request_delete_range=DeleteRangeRequest(key=claim.key))
+        return (await etcd.txn(TxnRequest(compare=[same], success=[delete]))).succeeded
+    # A holder that uses etcd's own recipe does not watch its key.  It only notices the end of its lease.
+    if not (await etcd.read(etcd.txn, TxnRequest(compare=[same]))).succeeded:
+        return False
+    try:
+        await etcd.lease_revoke(LeaseRevokeRequest(ID=claim.lease))
+    except EtcdClientError as error:
+        if error.error is not EtcdError.LEASE_NOT_FOUND:
+            raise
+        return False
+    return True
+
+
 class Claim:
     """One's own place in a line.  `enter`, `wait`, and in any case `leave`."""
 
@@ -77,33 +100,56 @@ class Claim:
         self._capacity = capacity
         self.token = 0
         """0 until `enter` has returned."""
+        self.seen_revision = 0
+        """The latest revision at which the key is known to have existed."""
+        self.is_lost = False
+        """True once the client knows that the key was deleted before `leave`, or that the session has ended."""
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the claim still exists, as far as this client knows."""
+        return not self.is_lost and self.session.is_live
 
     async def enter(self, value: bytes) -> bool:
         """Stand in line; whether the claim was granted at once.  Raises SessionEnded, Refused, OutcomeUnknown."""
         # Counted before the claim is there, all rivals are older.  Every member does this work, so it must be little.
         rivals = RangeRequest(key=self._rivals, range_end=end_of_prefix(self._rivals), count_only=True)
+        self.session.add_claim(self.key)
         commit = await self.session.once.commit(
             [
                 RequestOp(request_range=rivals),
                 RequestOp(request_put=PutRequest(key=self.key, value=value, lease=self.session.lease)),
             ]
         )
-        self.token = commit.revision
+        self.token = self.seen_revision = commit.revision
         return bool(commit.responses) and commit.responses[0].response_range.count < self._capacity
 
-    async def wait(self) -> None:
-        """Until it is granted.  Raises SessionEnded, and Refused for what will not pass by itself."""
+    async def wait(self, deadline_s: float | None = None) -> bool:
+        """Wait until the claim is granted.  Return False if a read after the deadline shows that it is not.
+
+        Raises:
+            SessionEnded: The claim no longer exists.
+            Refused: The server rejected a request for a reason that is not transient.
+        """
+        if not has_passed(deadline_s):
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline_s):
+                    while not await self._check_with_retries(wait=True):
+                        pass
+                    return True
+        return await self._check_with_retries(wait=False)
+
+    async def _check_with_retries(self, *, wait: bool) -> bool:
         while True:
             try:
-                if await self._wait_once():
-                    return
+                return await self._check(wait=wait)
             except EtcdClientError as error:
                 if not error.is_transient:
                     raise
                 await asyncio.sleep(RETRY_DELAY_S)
 
-    async def _wait_once(self) -> bool:
-        """Whether it was granted; if not, look again."""
+    async def _check(self, *, wait: bool) -> bool:
+        """Return whether the claim is granted.  With `wait`, False is returned only when that may have changed."""
         # Of several permits, anybody's may come free.  Of one, only who stands right in front matters: so a line of a
         # thousand does not wake whenever one leaves it.
         of_one = self._capacity == 1
@@ -121,39 +167,37 @@ class Claim:
         answer = await self._etcd.txn(TxnRequest(compare=[in_line], success=[RequestOp(request_range=older)]))
         if not answer.succeeded:
             raise SessionEnded("the claim is gone")
+        self.seen_revision = answer.header.revision
         before = {claim.key for claim in answer.responses[0].response_range.kvs}
-        if len(before) < self._capacity:
-            return True
-        watch = self._etcd.watch(
-            WatchCreateRequest(
-                key=min(before) if of_one else self._rivals,
-                range_end=b"" if of_one else end,
-                start_revision=answer.header.revision + 1,
-                filters=[WatchCreateRequest.NOPUT],
-            )
-        )
-        try:
-            async for response in watch:
-                left = {event.kv.key for event in response.events}
-                if self.key in left:
-                    raise SessionEnded("the claim is gone")
-                before -= left
-                if len(before) < self._capacity:
-                    return not of_one
-        finally:
-            watch.cancel()
+        if len(before) < self._capacity or not wait:
+            return len(before) < self._capacity
+
+        def has_room(left: set[bytes]) -> bool:
+            if self.key in left:
+                raise SessionEnded("the claim is gone")
+            before.difference_update(left)
+            return len(before) < self._capacity
+
+        key, range_end = (min(before), b"") if of_one else (self._rivals, end)
+        if await wait_for_deletions(self._etcd, key, range_end, answer.header.revision, has_room):
+            return not of_one
         return False
 
     async def leave(self) -> None:
         """Give the place up, however often that takes; it is given up in any case when the session ends."""
+        is_first_attempt = True
         while self.session.is_live:
             try:
                 if not self.token:
                     await self.session.once.settle()
-                await self._etcd.delete_range(DeleteRangeRequest(key=self.key))
+                answer = await self._etcd.delete_range(DeleteRangeRequest(key=self.key))
+                self.session.remove_claim(self.key)
+                # The response can overtake the watch event of another client's deletion.
+                self.is_lost |= is_first_attempt and not answer.deleted and self.session.is_live
                 return
             except ClientClosed:
                 return
             except EtcdClientError as error:
+                is_first_attempt = False
                 # Refused for good?  A full disk is made room on some day, and till then nobody else could have it.
                 await asyncio.sleep(RETRY_DELAY_S if error.is_transient else REFUSED_DELAY_S)

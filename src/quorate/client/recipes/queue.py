@@ -29,8 +29,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Generator
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from queue import Empty
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
@@ -38,22 +40,22 @@ from typing import Any, Final, NamedTuple, Self
 from quorate.client.core import Core
 from quorate.client.etcd_errors import EtcdClientError
 from quorate.client.face import Face, waits
+from quorate.client.handoff import Handoff
 from quorate.client.messages import KeyValue, RangeRequest, RequestOp, TxnRequest
 from quorate.client.recipes.holding import AsyncHolding
 from quorate.client.recipes.job import AsyncJob, Job, Record, Rules, delete, is_there, move, place_of
-from quorate.client.recipes.job_moves import LOOK_INTERVAL_S, Draft, Intake, Supply
+from quorate.client.recipes.job_moves import LOOK_INTERVAL_S, Draft, Found, Intake, Supply
 from quorate.client.values import end_of_prefix, key_text
+from quorate.client.wait_limit import has_passed, wait_limit
 from quorate.errors import Conflict, Refused
 
 LOG: Final = logging.getLogger("quorate.client.queue")
 MAX_PRIORITY: Final = 99
 MAX_JOB_BYTES: Final = 256 << 10
-FIRST_LOOK_S: Final = 2.0
-"""Even with a time limit of 0, the server may take so long to say whether there is a job."""
 
 
 class QueueEmpty(Refused, TimeoutError, Empty):
-    """No job came until the time limit had passed."""
+    """The cluster confirmed that no job was waiting when the timeout expired."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,34 +110,44 @@ class AsyncQueue:
     def get(self, timeout: float | None = None) -> Taking:
         """The first job: `async with queue.get() as job`, or `job = await queue.get()`.
 
-        It waits for one, `timeout` seconds at most (0: not at all), and then raises QueueEmpty.  Raises Refused or
-        OutcomeUnknown where the cluster cannot be reached.
+        Args:
+            timeout: Seconds to wait for a job.  `None` waits forever; 0 tries once.
+
+        Raises:
+            QueueEmpty: The cluster confirmed that no job was waiting after the timeout.
+            Unavailable: The cluster did not answer.  This is raised at most 2 seconds after the timeout.
         """
         return Taking(self, timeout)
 
     async def take(self, timeout: float | None = None) -> AsyncJob:
         """As `await get(timeout)`."""
-        try:
-            async with asyncio.timeout(FIRST_LOOK_S if timeout == 0 else timeout):
-                found = await self._supply.take()
-                if isinstance(found, AsyncJob):
-                    return found
-                if timeout != 0:
-                    return await self._take_in_line()
-                raise TimeoutError
-        except TimeoutError:
-            when = f"within {timeout:g} s" if timeout else "at once"
-            raise QueueEmpty(f"queue {self._name!r} had no job {when}{self._core.trouble}") from None
+        operation = f"take a job from queue {self._name!r}"
+        async with wait_limit(timeout, operation, self._core.etcd.connection_error) as deadline_s:
+            found = await self._supply.take()
+            if not isinstance(found, AsyncJob) and not has_passed(deadline_s):
+                found = await self._take_in_line(deadline_s)
+        if isinstance(found, AsyncJob):
+            return found
+        when = f"within {timeout:g} s" if timeout else "at once"
+        raise QueueEmpty(f"queue {self._name!r} had no job {when}")
 
-    async def _take_in_line(self) -> AsyncJob:
+    async def _take_in_line(self, deadline_s: float | None) -> Found:
+        """Wait for a job.  The deadline only ends the waiting, so an empty result always comes from a later read."""
         while True:
-            await self._line.acquire()
+            try:
+                async with asyncio.timeout_at(deadline_s):
+                    await self._line.acquire()
+            except TimeoutError:
+                return await self._supply.take()
             try:
                 while self._line.held:
+                    is_last_attempt = has_passed(deadline_s)
                     found = await self._supply.take(first_in_line=True)
-                    if isinstance(found, AsyncJob):
+                    if isinstance(found, AsyncJob) or is_last_attempt:
                         return found
-                    await self._supply.news(found)
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout_at(deadline_s):
+                            await self._supply.news(found)
             finally:
                 # In the background: who has a job now must not be cancelled before he is told of it.
                 self._core.tasks.run(self._line.end_block(failed=True))
@@ -224,16 +236,25 @@ class Queue(Face[AsyncQueue]):
     def get(self, timeout: float | None = None) -> Job:
         """The first job: `with queue.get() as job`.
 
-        It waits for one, `timeout` seconds at most (0: not at all), and then raises QueueEmpty.  Raises Refused or
-        OutcomeUnknown where the cluster cannot be reached.
+        Args:
+            timeout: Seconds to wait for a job.  `None` waits forever; 0 tries once.
+
+        Raises:
+            QueueEmpty: The cluster confirmed that no job was waiting after the timeout.
+            Unavailable: The cluster did not answer.  This is raised at most 2 seconds after the timeout.
         """
-        portal = self.portal
-        return Job(portal.run(self._core.take(timeout)), portal, self)
+        return self._take(partial(AsyncQueue.take, timeout=timeout))
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Job:
         """As `AsyncQueue.__anext__`."""
-        portal = self.portal
-        return Job(portal.run(anext(self._core)), portal, self)
+        return self._take(AsyncQueue.__anext__)
+
+    def _take(self, take: Callable[[AsyncQueue], Coroutine[Any, Any, AsyncJob]]) -> Job:
+        portal, jobs = self.portal, list[Job]()
+        Handoff(portal).run(
+            partial(take, self._core), AsyncJob.releaser, lambda taken: jobs.append(Job(taken, portal, self))
+        )
+        return jobs[0]

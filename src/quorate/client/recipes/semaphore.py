@@ -22,6 +22,7 @@ from typing import Generic, TypeVar
 
 from quorate.client.core import Core
 from quorate.client.face import Face, makes, waits
+from quorate.client.handoff import Statement, current_statement, tracked_exit
 from quorate.client.portal import Portal
 from quorate.client.recipes.holding import AsyncHolding, Holding
 from quorate.client.recipes.line import Place, line_of
@@ -42,20 +43,25 @@ class _Blocks(Generic[H]):
     """The permits of `with` blocks, by the task or thread that is in them."""
 
     def __init__(self) -> None:
-        self._permits: dict[object, list[H]] = {}
+        self._permits: dict[object, list[tuple[H, Statement | None]]] = {}
         self._changing = threading.Lock()
 
-    def add(self, who: object, permit: H) -> H:
+    def add(self, who: object, permit: H, statement: Statement | None = None) -> H:
         with self._changing:
-            self._permits.setdefault(who, []).append(permit)
+            self._permits.setdefault(who, []).append((permit, statement))
         return permit
 
     def take(self, who: object) -> H:
         with self._changing:
-            if who not in self._permits:
+            # Drop the permits of statements whose `__exit__` was interrupted.  `Handoff` releases them.
+            running = [entry for entry in self._permits.get(who, ()) if entry[1] is None or entry[1]() is not None]
+            if running:
+                self._permits[who] = running
+            else:
+                self._permits.pop(who, None)
                 # A generator may end its block in another task or thread.  Only the number of permits counts then.
-                who = next(reversed(self._permits))
-            permit = self._permits[who].pop()
+                who = next(other for other in reversed(self._permits) if self._permits[other])
+            permit, _ = self._permits[who].pop()
             if not self._permits[who]:
                 del self._permits[who]
             return permit
@@ -108,8 +114,10 @@ class Semaphore(Face[AsyncSemaphore]):
         self._blocks: _Blocks[Permit] = _Blocks()
 
     def __enter__(self) -> Permit:
-        return self._blocks.add(threading.get_ident(), self.permit().__enter__())
+        statement = current_statement(self)
+        return self._blocks.add(threading.get_ident(), self.permit().enter_block(statement), statement)
 
+    @tracked_exit
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:

@@ -33,6 +33,7 @@ from typing import Any, Final, Self
 from quorate.client.core import Core
 from quorate.client.face import Face, calls, follows, waits
 from quorate.client.follow import Keys, follow, follow_until
+from quorate.client.handoff import Handoff, Release, current_statement, tracked_exit
 from quorate.client.messages import RangeRequest
 from quorate.client.once import SessionEnded
 from quorate.client.recipes.holding import RELEASE_LIMIT_S
@@ -101,6 +102,11 @@ class AsyncRegistration:
         self._staying = None
         await asyncio.wait([self._claim.session.run(self._claim.leave())], timeout=RELEASE_LIMIT_S)
 
+    def releaser(self) -> Release:
+        """Return a function that closes the current registration, unless that was closed meanwhile."""
+        staying = self._staying
+        return lambda: self._staying is staying and self._core.tasks.run(self.close())
+
     async def __aenter__(self) -> Self:
         await self.open()
         return self
@@ -152,9 +158,10 @@ class Registration(Face[AsyncRegistration]):
         return self._core.id
 
     def __enter__(self) -> Self:
-        self.open()
+        Handoff(self.portal, current_statement(self)).run(self._core.open, lambda _: self._core.releaser())
         return self
 
+    @tracked_exit
     def __exit__(self, *exc: object) -> None:
         self.close()
 
@@ -216,7 +223,7 @@ class AsyncService:
     async def pick(self, timeout: float = 0) -> Instance:
         """Any instance, by chance.  If there is none, wait for one, `timeout` seconds at most.
 
-        Raises NotAcquired after that, and Refused or OutcomeUnknown where the cluster cannot be reached.
+        Raises NotAcquired after that, and Unavailable if the cluster does not answer.
         """
         there = self.known
         if not there:

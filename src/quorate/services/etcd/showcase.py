@@ -18,6 +18,7 @@ from urllib.parse import unquote_to_bytes
 
 from quorate.services.etcd import commands
 from quorate.services.etcd import etcd_pb2 as pb
+from quorate.services.etcd.answers import Branch
 from quorate.services.etcd.errors import EtcdError
 from quorate.services.etcd.lease_table import Lease
 from quorate.services.etcd.proposing import Proposal
@@ -28,6 +29,7 @@ from quorate.services.etcd.versions import Version
 from quorate.services.etcd.watching import Watching
 from quorate.services.etcd.watching.index import SINGLE, prefix_end
 from quorate.services.showcase import (
+    HOLDER_CHANGED,
     MAX_FORMER_BYTES,
     MAX_KEYS,
     MAX_LINES,
@@ -71,23 +73,23 @@ _CLAIM: Final = re.compile(rb"(.*)/([0-9a-f]{1,16})", re.DOTALL)
 """NAME/LEASE."""
 
 
-class _Deletion(Proposal):
-    """Somebody waits for its outcome: None, or why not."""
+class _Change(Proposal):
+    """A proposal of the console.  `done` receives its result or its error."""
 
     __slots__ = ("done",)
 
-    def __init__(self, done: asyncio.Future[str | None]) -> None:
+    def __init__(self, done: asyncio.Future[Result | EtcdError]) -> None:
         self.done = done
 
     def applied(self, result: Result) -> None:
-        self._end(result.error)
+        self._end(result.error or result)
 
     def failed(self, error: EtcdError) -> None:
         self._end(error)
 
-    def _end(self, error: EtcdError | None) -> None:
+    def _end(self, outcome: Result | EtcdError) -> None:
         if not self.done.done():
-            self.done.set_result(None if error is None else error.message)
+            self.done.set_result(outcome)
 
 
 class EtcdShowcase:
@@ -178,8 +180,12 @@ class EtcdShowcase:
         return Former(version.mod_revision, self._times.at_ms(version.mod_revision), len(version.value), value)
 
     async def delete(self, path: bytes) -> str | None:
-        done: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
-        self._propose(commands.DELETE_RANGE + pb.DeleteRangeRequest(key=path).SerializeToString(), _Deletion(done))
+        outcome = await self._change(commands.DELETE_RANGE + pb.DeleteRangeRequest(key=path).SerializeToString())
+        return outcome.message if isinstance(outcome, EtcdError) else None
+
+    async def _change(self, command: bytes) -> Result | EtcdError:
+        done: asyncio.Future[Result | EtcdError] = asyncio.get_running_loop().create_future()
+        self._propose(command, _Change(done))
         return await done
 
     # --- locks, elections, queues ------------------------------------------------------------
@@ -197,6 +203,27 @@ class EtcdShowcase:
                     claims.setdefault(line, []).append(version)
         lines = [self._line(*line, of) for line, of in islice(sorted(claims.items()), MAX_LINES)]
         return lines + self._queues({line.path for line in lines})
+
+    async def unlock(self, path: bytes, token: int) -> str | None:
+        claim = self._store.at(path, self._store.revision)
+        if claim is None or claim.create_revision != token or not claim.lease or _line_of(claim) is None:
+            return HOLDER_CHANGED
+        # Quorate's clients watch their key, and share one lease among their locks.  A holder that uses etcd's own
+        # recipe only notices the end of its lease.
+        watches_key = not path.endswith(b"/%x" % claim.lease)
+        # This node may lag, so the token is compared again in the log.
+        request = pb.TxnRequest(
+            compare=[pb.Compare(key=path, target=pb.Compare.CREATE, result=pb.Compare.EQUAL, create_revision=token)],
+            success=[pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=path))] if watches_key else [],
+        )
+        outcome = await self._change(commands.TXN + request.SerializeToString())
+        if isinstance(outcome, Result):
+            assert outcome.answer is not None and isinstance(outcome.answer.content, Branch)
+            if not outcome.answer.content.succeeded:
+                return HOLDER_CHANGED
+            if not watches_key:
+                outcome = await self._change(commands.REVOKE + commands.REVOKE_BODY.pack(claim.lease))
+        return outcome.message if isinstance(outcome, EtcdError) else None
 
     def _line(self, kind: str, name: bytes, path: bytes, claims: list[Version]) -> Line:
         claims.sort(key=lambda claim: claim.create_revision)

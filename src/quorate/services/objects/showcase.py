@@ -57,6 +57,9 @@ class ObjectsShowcase:
     async def lines(self) -> list[Line]:
         return []
 
+    async def unlock(self, path: bytes, token: int) -> str | None:
+        return "objects have no locks"
+
     async def sessions(self) -> Sessions:
         return Sessions([], 0, [])
 

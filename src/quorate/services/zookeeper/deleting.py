@@ -1,10 +1,12 @@
-"""Deletes a znode for an operator, who is no client: by a session of its own, with the door's own protocol."""
+"""Deletes a znode or closes a session for an operator, through an in-process connection to the frontend."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from quorate.services.showcase import HOLDER_CHANGED
 from quorate.services.zookeeper.connection import Connection
 from quorate.services.zookeeper.errors import ErrorCode
 from quorate.services.zookeeper.jute import pack_buffer
@@ -89,6 +91,40 @@ async def delete(door: ZooKeeperDoor, path: bytes) -> str | None:
             return None if code is ErrorCode.OK else code.name.lower().replace("_", " ")
     except TimeoutError:
         return "there was no answer in time; it may still be deleted"
+    finally:
+        connection.connection_lost(None)
+
+
+async def close_session(door: ZooKeeperDoor, session_id: int, is_holder: Callable[[], bool]) -> str | None:
+    """Take over a lock holder's session and close it.  Its client is told that the session has expired.
+
+    Args:
+        door: The frontend of this node.
+        session_id: The session to close.
+        is_holder: Returns whether the session still holds the lock.
+
+    Returns:
+        None on success, otherwise the reason.
+    """
+    session = door.store.sessions.get(session_id)
+    if session is None or not is_holder():
+        return HOLDER_CHANGED
+    inside, connection = _Inside(), Connection(door)
+    connection.connection_made(cast(asyncio.Transport, inside))
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            connect = ConnectRequest(0, session.timeout_ms, session_id, session.password)
+            connection.data_received(pack_buffer(connect.encode()))
+            if not await inside.frame():
+                return "the cluster has no leader; try again"
+            # The takeover went through the log, so this node is up to date, and the client cannot write meanwhile.
+            if not is_holder():
+                return HOLDER_CHANGED
+            connection.data_received(pack_buffer(_head(1, Op.CLOSE_SESSION)))
+            await inside.frame()
+            return "the session may still be open: check the lock, and try again" if is_holder() else None
+    except TimeoutError:
+        return "there was no answer in time; the lock may still be released"
     finally:
         connection.connection_lost(None)
 

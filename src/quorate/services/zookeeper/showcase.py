@@ -16,6 +16,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from quorate.services.showcase import (
+    HOLDER_CHANGED,
     MAX_KEYS,
     MAX_LINES,
     MAX_PLACES,
@@ -32,7 +33,7 @@ from quorate.services.showcase import (
     Watch,
     as_text,
 )
-from quorate.services.zookeeper.deleting import delete
+from quorate.services.zookeeper.deleting import close_session, delete
 from quorate.services.zookeeper.protocol import STAT
 from quorate.services.zookeeper.znode import Znode
 
@@ -143,6 +144,21 @@ class ZnodeShowcase:
                 if (found := _CLAIM.fullmatch(path)) is not None:
                     lines.setdefault(found[1], []).append((int(found[3]), found[2], path))
         return [self._line(path, sorted(claims)) for path, claims in islice(sorted(lines.items()), MAX_LINES)]
+
+    async def unlock(self, path: bytes, token: int) -> str | None:
+        # kazoo's and Curator's locks do not watch their own znode.  They only notice the end of their session.
+        owner = self._owner(path, token)
+        if not owner:
+            return HOLDER_CHANGED
+        return await close_session(self._door, owner, lambda: self._owner(path, token) == owner)
+
+    def _owner(self, path: bytes, token: int) -> int:
+        """Return the session of the claim that was created at zxid `token`, or 0 if there is no such claim."""
+        znode = self._store.tree.get(path)
+        if znode is None or _CLAIM.fullmatch(path) is None:
+            return 0
+        zxid, _, _, _, _, _, _, owner, _, _, _ = STAT.unpack(znode.stat)
+        return int(owner) if zxid == token else 0
 
     def _line(self, path: bytes, claims: list[tuple[int, bytes, bytes]]) -> Line:
         marks = [mark for _, mark, _ in claims]

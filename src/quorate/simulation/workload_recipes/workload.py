@@ -26,6 +26,7 @@ ACTIVITIES: Final[tuple[Activity, ...]] = (
     holdings.observe,
     operators.evict,
     operators.compact,
+    operators.unlock,
     *(queues.put, queues.work) * 3,
     *(numbers.count, numbers.hit) * 2,
     numbers.transfer,
@@ -86,7 +87,7 @@ class RecipesUnderTest:
     clients_hurry = False
     required_coverage: tuple[str, ...] = (
         *("printer held", "throne held", "gpus held", "table held", "holds lost", "holds given up", "sessions evicted"),
-        "compactions",
+        *("compactions", "locks released by an operator"),
         *(
             "fenced writes taken",
             "fenced writes refused",
