@@ -108,6 +108,11 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
+        "compaction_during_fan_out_silences_watches",
+        "a watch is served or cancelled: one that a fan-out requeues after a compaction is dropped without notice",
+        Change(_WATCHES, "if group.cursor < self._store.compacted_revision:", "if False:"),
+    ),
+    _etcd(
         "progress_told_to_lagging_watches",
         "progress promises that nothing earlier comes: it is told of watches that are still catching up",
         Change(_WATCHES, "if self._synced.has_all_of(stream):", "if len(stream.watches) >= 0:"),

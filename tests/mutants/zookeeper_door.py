@@ -98,6 +98,11 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
+        "reconnected_session_expired_from_queue",
+        "an acknowledged reconnection restarts the timeout: a session that was already queued for expiry still expires",
+        (Change(_DOOR, "if not clock.is_ending(session):", "if False:"),),
+    ),
+    Mutant(
         "read_changes_store",
         "replicas hold the same: a read changes the ACL of what it read, on the node that answers",
         (

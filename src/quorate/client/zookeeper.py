@@ -131,7 +131,7 @@ class ZooKeeperClient:
         self.last_zxid = 0
         self.state = State.CONNECTING
         self.vouched_at_s: float | None = None
-        """When the newest of the answered pings was sent, in the loop's time: the session lasts a timeout from then."""
+        """Loop time at which the last acknowledged ping or reconnection was sent: the session lasts a timeout more."""
         self.server = ""
         """host:port of the newest connection."""
         self.connections = 0
@@ -401,6 +401,7 @@ class ZooKeeperClient:
         loop = asyncio.get_running_loop()
         connect = ConnectRequest(self.last_zxid, self._asked_timeout_ms, self.session_id, self.password)
         link = Link(loop, connect, self._on_event, self._on_zxid, self._on_vouched, self._on_lost)
+        started_s = loop.time()
         try:
             async with asyncio.timeout(timeout_s):
                 await loop.create_connection(lambda: link, host, port, ssl=self._tls)
@@ -413,6 +414,8 @@ class ZooKeeperClient:
             link.abort("the session has expired")
             self._end(State.EXPIRED, SessionExpired(f"session 0x{self.session_id:x}"))
             return None
+        if self.session_id:
+            self._on_vouched(started_s)  # A reconnection restarts the session's timeout, as a ping does.
         self.session_id = greeting.session_id
         self.password = greeting.password
         self.timeout_ms = greeting.timeout_ms

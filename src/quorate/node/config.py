@@ -179,6 +179,16 @@ class EtcdConfig:
 
 
 @dataclass(frozen=True, slots=True)
+class ZooKeeperConfig:
+    """Settings of the ZooKeeper service.  Use the same values on every node.  The defaults are ZooKeeper's."""
+
+    min_session_timeout_ms: int = _number(4_000, 100, 86_400_000)
+    """A client that requests a shorter session timeout gets this one (ZooKeeper's `minSessionTimeout`)."""
+    max_session_timeout_ms: int = _number(40_000, 100, 86_400_000)
+    """A client that requests a longer session timeout gets this one (ZooKeeper's `maxSessionTimeout`)."""
+
+
+@dataclass(frozen=True, slots=True)
 class NodeConfig:
     """All that one node is told.  Build it with `load_config` or `make_config`, which check it."""
 
@@ -221,6 +231,7 @@ class NodeConfig:
     """What clients of etcd see this node called; empty for `node-N`."""
     requested_limits: LimitsConfig | None = field(default=None, kw_only=True, compare=False)
     """The configured limits, if `limits` had to be lowered to fit this machine.  Not a setting."""
+    zookeeper: ZooKeeperConfig = ZooKeeperConfig()
 
     def called(self) -> str:
         return self.name or f"node-{self.node}"
@@ -385,7 +396,13 @@ def render_config(config: NodeConfig) -> str:
 
 
 _NUMBER_SECTIONS = MappingProxyType(
-    {"timing": TimingConfig, "limits": LimitsConfig, "storage": StorageConfig, "etcd": EtcdConfig}
+    {
+        "timing": TimingConfig,
+        "limits": LimitsConfig,
+        "storage": StorageConfig,
+        "etcd": EtcdConfig,
+        "zookeeper": ZooKeeperConfig,
+    }
 )
 _LISTENERS = tuple(setting.name for setting in fields(ListenConfig))
 _KNOWN = (
@@ -425,6 +442,7 @@ class _Reader(SettingsReader):
         limits = self._numbers("limits", LimitsConfig)
         storage = self._numbers("storage", StorageConfig)
         etcd = self._numbers("etcd", EtcdConfig)
+        zookeeper = self._numbers("zookeeper", ZooKeeperConfig)
         tls, tls_of = read_tls(self)
         secret = self.path("secret", self.tree["secret"], "file") if "secret" in self.tree else None
         insecure, admin, audit, log = read_insecure(self), read_admin(self), read_audit(self), read_log(self)
@@ -434,6 +452,8 @@ class _Reader(SettingsReader):
             self._check_limits(limits, etcd)
         if storage is not None:
             self._check_storage(storage)
+        if zookeeper is not None:
+            self._check_zookeeper(zookeeper)
         if (
             cluster is None
             or node is None
@@ -444,6 +464,7 @@ class _Reader(SettingsReader):
             or storage is None
             or services is None
             or etcd is None
+            or zookeeper is None
         ):
             return None
         return NodeConfig(
@@ -468,6 +489,7 @@ class _Reader(SettingsReader):
             log,
             objects,
             name,
+            zookeeper,
         )
 
     def _refuse_unknown(self, section: Mapping[str, Any], prefix: str = "") -> None:
@@ -686,6 +708,14 @@ class _Reader(SettingsReader):
                 limits.max_uncommitted_bytes,
                 f"must be at least etcd.max_request_bytes ({etcd.max_request_bytes}), "
                 "or the largest request could never pass",
+            )
+
+    def _check_zookeeper(self, zookeeper: ZooKeeperConfig) -> None:
+        if zookeeper.max_session_timeout_ms < zookeeper.min_session_timeout_ms:
+            self.wrong(
+                "zookeeper.max_session_timeout_ms",
+                zookeeper.max_session_timeout_ms,
+                f"must be at least zookeeper.min_session_timeout_ms ({zookeeper.min_session_timeout_ms})",
             )
 
     def _check_storage(self, storage: StorageConfig) -> None:

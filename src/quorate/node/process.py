@@ -169,9 +169,11 @@ def create_store(service: str) -> RestorableStore:
 def _make_service(name: str, config: NodeConfig, callers: Tokens | None) -> Service:
     # Imported where they are served only: etcd's messages take a protobuf library, for example.
     if name == "zookeeper":
-        from quorate.services.zookeeper.service import ZOOKEEPER
+        from quorate.services.zookeeper.service import make_service as make_zookeeper
+        from quorate.services.zookeeper.session import SessionTimeouts
 
-        return ZOOKEEPER
+        zookeeper = config.zookeeper
+        return make_zookeeper(SessionTimeouts(zookeeper.min_session_timeout_ms, zookeeper.max_session_timeout_ms))
     if name == "objects":
         from quorate.services.objects.http import HttpFront
         from quorate.services.objects.quota import OpaqueKeyLimits

@@ -35,9 +35,17 @@ VERSIONS_PER_SLICE: Final = 8
 """A simulated store is small; its snapshots shall have many slices, so that writes come in between."""
 DELETED_AT_ONCE: Final = 20
 """So that hundreds of keys take several calls."""
-OPTIONS: Final = EtcdOptions(watch_progress_interval_ms=1_000, watch_step=5, bcrypt_cost=4)
-"""etcd's ten minutes are more than a run lasts; who catches up shall take many steps although there is little; and
-passwords are hashed in real time."""
+OPTIONS: Final = EtcdOptions(
+    watch_progress_interval_ms=1_000,
+    watch_step=5,
+    watch_step_delay_ms=1,
+    watch_turn_bytes=200,
+    watch_response_bytes=200,
+    watch_rounds=3,
+    bcrypt_cost=4,
+)
+"""etcd's ten minutes are more than a run lasts; the watch budgets are tiny, so that the incremental paths run on little
+data; and passwords are hashed in real time."""
 COUNT: Final = Struct(">q")
 _EVERYTHING: Final = pb.RangeRequest(key=b"\0", range_end=b"\0")
 

@@ -26,6 +26,7 @@ from quorate.consensus.replica import NodeId
 from quorate.services.interface import DoorConfig, Group, Service
 from quorate.services.zookeeper.door import ZooKeeperDoor
 from quorate.services.zookeeper.service import ZOOKEEPER
+from quorate.services.zookeeper.session import SessionTimeouts
 from quorate.services.zookeeper.snapshot import Loaded, SnapshotWriter
 from quorate.services.zookeeper.store import Store
 from quorate.services.zookeeper.tree import Result
@@ -40,6 +41,10 @@ WORK_AT_ONCE: Final = 1
 """As little as goes, so that commands of a simulated workload take several calls, too."""
 CONTAINER_ROUND_MS: Final = 500
 """Simulated clusters do not live long; their containers go soon after their last child."""
+SESSION_TIMEOUTS: Final = SessionTimeouts(min_ms=1_000)
+"""Short sessions are allowed, so that many expire during a run."""
+EXPIRED_IN_TICK: Final = 1
+"""Sessions that time out together wait in the leader's queue, as thousands do in production."""
 
 
 def observed_zookeeper(agreement: StoreAgreement, node: NodeId) -> Service:
@@ -48,7 +53,8 @@ def observed_zookeeper(agreement: StoreAgreement, node: NodeId) -> Service:
 
 
 def _create_door(store: Store, group: Group, config: DoorConfig) -> ZooKeeperDoor:
-    door = ZooKeeperDoor(store, group, config)
+    door = ZooKeeperDoor(store, group, config, SESSION_TIMEOUTS)
+    door.expired_in_tick = EXPIRED_IN_TICK
     door.containers.round_ms = CONTAINER_ROUND_MS
     return door
 

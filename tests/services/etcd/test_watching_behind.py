@@ -236,6 +236,83 @@ def test_a_revision_that_is_too_large_for_one_response_ends_the_watch_with_a_rea
     assert bench.watching.count() == 1
 
 
+@pytest.mark.parametrize("turns", range(1, 8))
+def test_compaction_during_a_fan_out_cancels_or_serves_every_watch(turns: int) -> None:
+    with open_bench(watch_step=10, watch_turn_bytes=1, watch_rounds=10) as bench:
+        client = deaf(bench, count=200)
+        client.call.reads = True
+        bench.apply(put(b"a", b"first"))
+        bench.turns(turns)
+        bench.apply(put(b"other"), compact(3))
+        bench.turns(300)
+        bench.apply(put(b"a", b"last"))
+        responses = client.responses()
+        canceled = [response.watch_id for response in responses if response.compact_revision == 3]
+        served = [response.watch_id for response in responses if (4, b"a", b"last") in events_of(response)]
+        assert sorted(canceled + served) == list(range(200))
+
+
+def close_on_next_send(client: Client) -> None:
+    """Behave like a JSON call whose connection is closed because the node holds too much unsent data."""
+    client.call.send = lambda message: client.stream.closed()  # type: ignore[method-assign]
+
+
+def test_stream_closed_by_the_creation_response_leaves_no_watch(bench: Bench) -> None:
+    client = bench.open()
+    close_on_next_send(client)
+    client.create(b"a")
+    assert bench.watching.count() == 0
+
+
+def test_stream_closed_by_a_progress_notification_is_skipped(bench: Bench) -> None:
+    client = bench.open()
+    for _ in range(2):
+        client.create(b"a", progress_notify=True)
+    close_on_next_send(client)
+    bench.do(lambda: bench.watching.tick(1 << 30))
+    assert bench.watching.count() == 0
+
+
+def test_stream_closed_by_a_cancellation_while_it_resumes_is_skipped(bench: Bench) -> None:
+    client = deaf(bench, count=2)
+    bench.apply(put(b"a", bytes(100_000)))
+    bench.apply(put(b"a", b"1"))
+    bench.apply(put(b"a", b"2"), compact(4))
+    close_on_next_send(client)
+    client.read()
+    bench.turns(5)
+    assert bench.watching.count() == 0
+
+
+def assert_complete_in_small_responses(client: Client, revisions: range) -> None:
+    """Check that each revision arrives once, in order, in responses that a default gRPC client accepts."""
+    responses = [response for response in client.responses(turns=1_000) if not response.created]
+    assert [event[0] for response in responses for event in events_of(response)] == list(revisions)
+    assert max(response.ByteSize() for response in responses) < 4 << 20
+    for response, following in itertools.pairwise(responses):
+        assert response.events[-1].kv.mod_revision <= response.header.revision < following.events[0].kv.mod_revision
+
+
+def test_watch_catches_up_over_a_large_history_in_small_responses(bench: Bench) -> None:
+    bench.apply(put(b"a", bytes(1_100_000)), *[put(b"a", bytes(40_000))] * 900)
+    client = bench.open()
+    client.create(b"a", start_revision=2)
+    assert_complete_in_small_responses(client, range(2, 903))
+
+
+@pytest.mark.parametrize("is_catching_up", [False, True])
+def test_previous_values_count_towards_the_response_size(bench: Bench, is_catching_up: bool) -> None:
+    keys = [b"k%d" % number for number in range(8)]
+    bench.apply(*(put(key, bytes(1_100_000)) for key in keys))
+    client = bench.open()
+    if not is_catching_up:
+        client.create(b"k", range_end=b"l", prev_kv=True)
+    bench.apply(*map(delete, keys))
+    if is_catching_up:
+        client.create(b"k", range_end=b"l", prev_kv=True, start_revision=10)
+    assert_complete_in_small_responses(client, range(10, 18))
+
+
 def test_the_watches_of_a_call_that_ends_are_forgotten_some_in_a_turn() -> None:
     with open_bench(watch_step=10) as bench:
         client, other = bench.open(), bench.open()

@@ -209,10 +209,10 @@ class Run:
 def test_each_watch_hears_its_slice_of_the_history_once_and_in_order(
     steps: list[tuple[str, Any]], heavy_steps: int
 ) -> None:
-    with open_bench(watch_step=2) as bench, pytest.MonkeyPatch.context() as small:
+    pacing = {"watch_step": 2, "watch_turn_bytes": 100, "watch_response_bytes": 40, "watch_rounds": 2}
+    with open_bench(**pacing) as bench, pytest.MonkeyPatch.context() as small:
         # So small that steps of catching up, and pauses of readers, come about with few writes.
         small.setattr(telling, "LOW_WATER_BYTES", 50)
-        small.setattr(telling, "TURN_BYTES", 100)
         # And as small is what many turns tell.
         small.setattr(news, "HEAVY_STEPS", heavy_steps)
         small.setattr(watches, "STEPS_AT_ONCE", heavy_steps)

@@ -18,6 +18,7 @@ from quorate.consensus.replica import Leadership, RandomSource, Role
 from quorate.services.interface import DoorConfig, Refused
 from quorate.services.zookeeper.commands import expire_session
 from quorate.services.zookeeper.door import ZooKeeperDoor
+from quorate.services.zookeeper.session import SessionTimeouts
 from quorate.services.zookeeper.store import Store
 from quorate.services.zookeeper.waiters import Expiry
 from quorate.simulation.scheduler import Simulation
@@ -27,6 +28,7 @@ T = TypeVar("T")
 
 LOG = logging.getLogger("tests.zookeeper.harness")
 TICK_S = 0.05
+SESSION_TIMEOUTS = SessionTimeouts(min_ms=1_000)
 
 
 class Submitted(NamedTuple):
@@ -80,7 +82,7 @@ class Node:
     def __init__(self, cluster: Cluster, node_id: int, config: DoorConfig) -> None:
         self.store = Store()
         self.group = FakeGroup(cluster, node_id)
-        self.door = ZooKeeperDoor(self.store, self.group, config)
+        self.door = ZooKeeperDoor(self.store, self.group, config, SESSION_TIMEOUTS)
 
     @property
     def port(self) -> int:

@@ -12,8 +12,7 @@ from quorate.services.zookeeper.connection import Phase
 from quorate.services.zookeeper.errors import ErrorCode
 from quorate.services.zookeeper.jute import pack_buffer
 from quorate.services.zookeeper.protocol import PING_XID, ConnectRequest, Create, Op, PathAndWatch
-from quorate.services.zookeeper.session import MAX_SESSION_TIMEOUT_MS, MIN_SESSION_TIMEOUT_MS
-from tests.services.zookeeper.harness import Cluster, on_simulated_loop
+from tests.services.zookeeper.harness import SESSION_TIMEOUTS, Cluster, on_simulated_loop
 from tests.services.zookeeper.raw import Raw
 
 EXISTS_ROOT = PathAndWatch(b"/", False).encode()
@@ -28,7 +27,7 @@ async def ping(raw: Raw) -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked_ms", "granted_ms"), [(1, MIN_SESSION_TIMEOUT_MS), (5_000, 5_000), (10**9, MAX_SESSION_TIMEOUT_MS)]
+    ("asked_ms", "granted_ms"), [(1, SESSION_TIMEOUTS.min_ms), (5_000, 5_000), (10**9, SESSION_TIMEOUTS.max_ms)]
 )
 def test_the_timeout_is_negotiated(asked_ms: int, granted_ms: int) -> None:
     async def work() -> None:
@@ -38,6 +37,24 @@ def test_the_timeout_is_negotiated(asked_ms: int, granted_ms: int) -> None:
             assert raw.session > 0
             assert len(raw.password) == 16
             assert raw.password != bytes(16)
+
+    on_simulated_loop(work)
+
+
+def test_session_that_reconnects_while_queued_for_expiry_keeps_its_timeout() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            node = cluster.nodes[1]
+            node.door.expired_in_tick = 1
+            clients = [await Raw.open(cluster.endpoints[0], 6_000) for _ in range(10)]
+            last = max(clients, key=lambda raw: raw.session)
+            node.door.expire(list(node.store.sessions))
+            back = await Raw.open(cluster.endpoints[0], 6_000, last.session, last.password)
+            assert back.timeout_ms == 6_000
+            await asyncio.sleep(5)
+            assert list(node.store.sessions) == [last.session]
+            await asyncio.sleep(2)
+            assert not node.store.sessions
 
     on_simulated_loop(work)
 

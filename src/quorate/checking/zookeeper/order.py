@@ -68,7 +68,7 @@ def check_session_ids(history: History) -> Iterator[Finding]:
 
 
 def check_expiry(history: History) -> Iterator[Finding]:
-    """A session whose client got a ping back lasts for a timeout from when that ping was sent.
+    """A session lasts for a timeout from when its last acknowledged ping or reconnection was sent.
 
     A ping is answered only when a leader has put the session's deadline off, a leader that is surely not replaced yet;
     the next one gives every session its whole timeout again.  The leader's clock may run fast, so less than the whole
@@ -82,7 +82,7 @@ def check_expiry(history: History) -> Iterator[Finding]:
                 yield Finding(
                     "session expiry",
                     f"session {session.number} with a timeout of {session.timeout_ms} ms had expired at "
-                    f"{session.ended_at:.6f} s, {lasted_s:.6f} s after a ping was sent that was answered",
+                    f"{session.ended_at:.6f} s, {lasted_s:.6f} s after an acknowledged ping or reconnection",
                     session.ended_at,
                     session.number,
                 )

@@ -31,5 +31,14 @@ class EtcdOptions:
     """A user who was not heard of for so long has to log in again; of simple tokens."""
     watch_step: int = 2_000
     """A step of catching up: so many changes looked at, and events for one watch each.  About a millisecond."""
+    watch_step_delay_ms: int = 0
+    """Delay before each step.  The simulator sets it, because code takes no virtual time: without a delay, no request
+    could arrive between two steps."""
+    watch_turn_bytes: int = 256 << 10
+    """Events sent to one stream in one iteration of the event loop: enough for one to each of a thousand watches."""
+    watch_response_bytes: int = 1 << 20
+    """Limit for the events of a response that holds several revisions.  gRPC clients accept 4 MiB by default."""
+    watch_rounds: int = 50
+    """Steps for which a large fan-out waits for its clients to read.  The remaining watches then catch up later."""
     history_ms: int = 0
     """How long older versions of keys are kept (`compacting`); 0: until a client compacts them."""

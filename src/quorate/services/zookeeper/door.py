@@ -50,7 +50,7 @@ from quorate.services.zookeeper.long_work import ChildLists, LongWork
 from quorate.services.zookeeper.pipeline import Pipeline
 from quorate.services.zookeeper.protocol import PASSWORD_BYTES, ConnectRequest
 from quorate.services.zookeeper.requests import encode_event
-from quorate.services.zookeeper.session import MAX_SESSION_TIMEOUT_MS, MIN_SESSION_TIMEOUT_MS
+from quorate.services.zookeeper.session import SessionTimeouts
 from quorate.services.zookeeper.session_room import SessionRoom
 from quorate.services.zookeeper.showcase import ZnodeShowcase
 from quorate.services.zookeeper.store import Store
@@ -81,11 +81,14 @@ GUARD_INTERVAL_MS: Final = 500
 class ZooKeeperDoor:
     """`quorate.services.interface.Door` for ZooKeeper's protocol."""
 
-    def __init__(self, store: Store, group: Group, config: DoorConfig) -> None:
+    def __init__(self, store: Store, group: Group, config: DoorConfig, session_timeouts: SessionTimeouts) -> None:
         self.store = store
         store.tell = self._tell
         self.group = group
         self.config = config
+        self.session_timeouts = session_timeouts
+        self.expired_in_tick = EXPIRED_IN_TICK
+        """Expiries proposed per tick.  The simulator lowers it, so that a few sessions already form a queue."""
         self.turns = config.turns or own_turns()
         self.watches: Watches[Connection] = Watches()
         self.touches = touches.Touches()
@@ -511,7 +514,7 @@ class ZooKeeperDoor:
             self._propose_opening(connection, request)
 
     def _propose_opening(self, connection: Connection, request: ConnectRequest) -> None:
-        timeout_ms = min(max(request.timeout_ms, MIN_SESSION_TIMEOUT_MS), MAX_SESSION_TIMEOUT_MS)
+        timeout_ms = self.session_timeouts.negotiate(request.timeout_ms)
         session, password, node = request.session_id, request.password, self.group.node_id
         if session == 0 and not self._room.takes(connection.peer):
             connection.fail("sessions", "asked for a session, and this node has too many")
@@ -593,12 +596,14 @@ class ZooKeeperDoor:
         expiries: list[bytes] = []
         waiters: list[Waiter] = []
         self._due += clock.due(now_ms)
-        due, self._due = self._due[:EXPIRED_IN_TICK], self._due[EXPIRED_IN_TICK:]
+        due, self._due = self._due[: self.expired_in_tick], self._due[self.expired_in_tick :]
         for session in due:
             known = self.store.sessions.get(session)
             if known is None:
                 clock.remove(session)
                 continue
+            if not clock.is_ending(session):
+                continue  # Its client reconnected while it was queued, and was promised a full timeout.
             LOG.info("session 0x%x was not heard from for %d ms: proposing its expiry", session, known.timeout_ms)
             expiries.append(commands.expire_session(session, known.generation))
             waiters.append(Expiry(session))

@@ -20,7 +20,6 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from quorate import __version__
-from quorate.services.zookeeper.session import MAX_SESSION_TIMEOUT_MS, MIN_SESSION_TIMEOUT_MS
 
 if TYPE_CHECKING:
     from quorate.services.zookeeper.connection import Connection
@@ -142,8 +141,8 @@ def _conf(door: ZooKeeperDoor) -> str:
         "clientPort": config.port,
         "clientPortAddress": config.host,
         "maxClientCnxns": config.max_connections,
-        "minSessionTimeout": MIN_SESSION_TIMEOUT_MS,
-        "maxSessionTimeout": MAX_SESSION_TIMEOUT_MS,
+        "minSessionTimeout": door.session_timeouts.min_ms,
+        "maxSessionTimeout": door.session_timeouts.max_ms,
         "serverId": door.group.node_id,
         "adminEndpoint": config.admin,
         "jute.maxbuffer": config.max_frame_bytes,

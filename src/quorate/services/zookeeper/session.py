@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Final
+from dataclasses import dataclass
 
 import msgspec
 
-MIN_SESSION_TIMEOUT_MS: Final = 1_000
-"""ZooKeeper's default is 4,000.  Leaders change faster here, and a client that asks for less waits less."""
-MAX_SESSION_TIMEOUT_MS: Final = 40_000
+
+@dataclass(frozen=True, slots=True)
+class SessionTimeouts:
+    """The range into which a node clamps the session timeout that a client requests.  The defaults are ZooKeeper's."""
+
+    min_ms: int = 4_000
+    max_ms: int = 40_000
+
+    def negotiate(self, requested_ms: int) -> int:
+        return min(max(requested_ms, self.min_ms), self.max_ms)
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True, gc=False):

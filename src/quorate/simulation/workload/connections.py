@@ -10,6 +10,8 @@ from quorate.simulation.workload.ephemerals import make_ephemeral
 from quorate.simulation.workload.session import RecordedSession
 
 SHORT_TIMEOUTS_MS: Final = (1_000, 3_000)
+EXPIRING_TOGETHER: Final = 6
+"""Sessions.  A simulated leader proposes one expiry per tick, so the last one is queued for about 0.3 s."""
 MOST_IN_HURRY: Final = 4
 HURRIES_S: Final = (0.01, 0.05, 0.3)
 """Long enough for a server to have taken them, and not always for all of them to have been done."""
@@ -77,3 +79,21 @@ async def use_short_session(client: Client, session: RecordedSession) -> None:
         else:
             short.leave()
     client.count_aside(short)
+
+
+async def reconnect_during_expiry(client: Client, session: RecordedSession) -> None:
+    """Let several sessions time out together, and reconnect them while the leader is still expiring them."""
+
+    async def time_out_and_reconnect(short: RecordedSession) -> None:
+        short.zk.suspend()
+        await asyncio.sleep(short.record.timeout_ms / 1000 + client.random.uniform(0.0, 0.3))
+        short.zk.resume()
+        # If the reconnection was acknowledged, `check_expiry` requires the session to outlast this.
+        await asyncio.sleep(0.4)
+        if not short.is_over():
+            short.leave()
+
+    sessions = [client.new_session(SHORT_TIMEOUTS_MS[0]) for _ in range(EXPIRING_TOGETHER)]
+    await asyncio.gather(*(short.open(OPEN_LIMIT_S) for short in sessions))
+    await asyncio.gather(*(time_out_and_reconnect(short) for short in sessions if not short.is_over()))
+    client.world.recorder.coverage["reconnections during expiry"] += 1

@@ -37,6 +37,7 @@ from quorate.simulation.workload.connections import (
     end_in_a_hurry,
     end_session,
     move,
+    reconnect_during_expiry,
     rest,
     stand_still,
     use_short_session,
@@ -79,6 +80,7 @@ EVERYBODY: Final[Mapping[Activity, float]] = MappingProxyType(
         end_session: 0.08,
         end_in_a_hurry: 0.12,
         use_short_session: 0.05,
+        reconnect_during_expiry: 0.02,
         use_many_znodes: 0.03,
         end_large_session: 0.015,
     }

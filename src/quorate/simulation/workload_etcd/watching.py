@@ -6,7 +6,7 @@ import asyncio
 from typing import Final
 
 from quorate.checking.etcd.records import EVERYTHING, Finding
-from quorate.client.messages import RangeRequest, WatchCreateRequest
+from quorate.client.messages import CompactionRequest, PutRequest, RangeRequest, WatchCreateRequest
 from quorate.simulation.workload_etcd.client import Client, World, end_of
 from quorate.simulation.workload_etcd.recorder import LiveWatch, RecordedClient
 from quorate.simulation.workload_etcd.values import PREFIXES
@@ -16,6 +16,9 @@ MOST_WATCHES: Final = 5
 CATCH_UP_LIMIT_S: Final = 20.0
 """In a cluster that is well, for a watch to be told of everything."""
 FAR: Final = 1_000
+FAN_OUT_KEY: Final = b"fan-out"
+FAN_OUT_WATCHES: Final = 30
+"""Enough to make a single change an incremental fan-out, given the budgets in `etcd_store.OPTIONS`."""
 
 
 async def use_watch(client: Client) -> None:
@@ -45,6 +48,29 @@ async def use_watch(client: Client) -> None:
         request.start_revision = client.world.chronicled_revision + random.randrange(1, FAR)
     request.fragment = random.random() < 0.2
     client.watches.append(client.etcd.watch(request))
+
+
+async def compact_during_fan_out(client: Client) -> None:
+    """Replay one change to many watches, and compact it while the server is still sending it."""
+    world = client.world
+    first = await client.etcd.do(PutRequest(key=FAN_OUT_KEY, value=client.new_value()))
+    second = await client.etcd.do(PutRequest(key=FAN_OUT_KEY, value=client.new_value()))
+    await asyncio.sleep(0.1)
+    # The checker needs every revision, so only what a chronicler has seen may be compacted.
+    if not 0 < first.revision < second.revision <= world.chronicled_revision:
+        return
+    watches = [
+        client.etcd.watch(WatchCreateRequest(key=FAN_OUT_KEY, start_revision=first.revision))
+        for _ in range(FAN_OUT_WATCHES)
+    ]
+    await asyncio.sleep(client.random.uniform(0.0, 0.02))
+    world.compacted_revision = max(world.compacted_revision, second.revision)
+    await client.etcd.do(CompactionRequest(revision=second.revision))
+    await asyncio.sleep(0.1)
+    for live in watches:
+        if not live.is_over:
+            live.cancel()
+    world.recorder.coverage["compactions during a fan-out"] += 1
 
 
 async def ask_for_progress(client: Client) -> None:

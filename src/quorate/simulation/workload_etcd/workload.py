@@ -48,7 +48,14 @@ from quorate.simulation.workload_etcd.values import (
     use_register,
     use_several,
 )
-from quorate.simulation.workload_etcd.watching import ask_for_progress, chronicle, look_at_watches, reach, use_watch
+from quorate.simulation.workload_etcd.watching import (
+    ask_for_progress,
+    chronicle,
+    compact_during_fan_out,
+    look_at_watches,
+    reach,
+    use_watch,
+)
 
 Activity = Callable[[Client], Awaitable[None]]
 
@@ -70,6 +77,7 @@ EVERYBODY: Final[Mapping[Activity, float]] = MappingProxyType(
         stand_still: 0.05,
         break_off: 0.1,
         use_many_keys: 0.04,
+        compact_during_fan_out: 0.05,
         lock_by_server: 0.1,
         back_up: 0.05,
         compare_hashes: 0.4,

@@ -121,7 +121,8 @@ class KeepAliveStream:
         """What can be answered in order; how many were."""
         beats = self._beats
         count = 0
-        while beats and count < at_most and beats[0].ttl_s is not None:
+        # A send can close this stream, and `closed` then accounts for the remaining requests.
+        while beats and count < at_most and beats[0].ttl_s is not None and not self._call.is_over:
             beat = beats.popleft()
             header = self._streams.header.write(beat.revision)
             self._call.send(header + integer_field(2, beat.lease) + integer_field(3, beat.ttl_s or 0))

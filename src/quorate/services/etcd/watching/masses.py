@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterator
-from itertools import islice
+from itertools import accumulate, islice
 from operator import attrgetter, le
 from typing import Final
 
 from quorate.services.etcd.header import HeaderWriter
+from quorate.services.etcd.options import EtcdOptions
 from quorate.services.etcd.store import Compacted, Store
 from quorate.services.etcd.versions import Version
 from quorate.services.etcd.watching.groups import Group, Subject, Topic, Watch
@@ -21,17 +22,16 @@ from quorate.services.etcd.watching.index import NO_END, SINGLE
 from quorate.services.etcd.watching.news import Event
 from quorate.services.etcd.watching.responses import encode_event
 from quorate.services.etcd.watching.stream import WatchStream
-from quorate.services.etcd.watching.telling import Bulletin, Teller
+from quorate.services.etcd.watching.telling import Bulletin, Teller, first_response
 
 GATHERED_STEPS: Final = 4
 """Changes of further revisions are gathered for so many steps."""
-GATHERED_BYTES: Final = 256 << 10
+GATHERED_BYTES: Final = 4 << 20
+"""No further revision is gathered once the keys and values reach this size, so that other groups get their turn."""
 STEP_BYTES: Final = 4 << 20
 """Copied in a step."""
 MAX_BULLETIN_BYTES: Final = 32 << 20
-"""Of one response, or of the fragments that come in its place."""
-MAX_ROUNDS: Final = 50
-"""In which the clients of a topic are given time to read."""
+"""Limit for the events of a single revision, in one response or in fragments."""
 TOPIC_STEPS: Final = 4
 _mod_revision: Final = attrgetter("mod_revision")
 
@@ -46,7 +46,6 @@ class Changes:
         self._places: list[int] | None = None
         """Where each of the sorted keys is in `_versions`; None where these are sorted: what one deletion did is."""
         self._is_sorted = True
-        self.size_bytes = 0
 
     def __len__(self) -> int:
         return len(self._versions)
@@ -63,7 +62,6 @@ class Changes:
         )
         self._keys += keys
         self._versions += versions
-        self.size_bytes += sum(len(version.key) + len(version.value) for version in versions)
 
     def sort(self) -> None:
         """Once all are there."""
@@ -97,7 +95,7 @@ class Masses:
         store: Store,
         header: HeaderWriter,
         teller: Teller,
-        max_steps: int,
+        options: EtcdOptions,
         wait: Callable[[Watch, int], None],
         give_up: Callable[[Watch], None],
     ) -> None:
@@ -105,7 +103,9 @@ class Masses:
         self._store = store
         self._header = header
         self._teller = teller
-        self._max_steps = max_steps
+        self._max_steps = options.watch_step
+        self._max_rounds = options.watch_rounds
+        self._response_bytes = options.watch_response_bytes
         self._wait = wait
         self._give_up = give_up
         self._spent = 0
@@ -136,23 +136,42 @@ class Masses:
     def _gather(self, changes: Changes, start: int, stop: int) -> Generator[None, None, int]:
         """The revision behind them.  Once there are enough, the last one is still gathered whole.  Raises Compacted."""
         max_changes = GATHERED_STEPS * self._max_steps
+        versions = self._store.some_changes(start, 0, max_changes)
+        if versions:
+            sizes = [*accumulate(len(version.key) + len(version.value) for version in versions)]
+            last = min(bisect_left(sizes, GATHERED_BYTES), len(versions) - 1)
+            if last < len(versions) - 1 or len(versions) == max_changes:
+                stop = min(stop, versions[last].mod_revision + 1)
         while True:
-            versions = self._store.some_changes(start, len(changes), max_changes)
             end = bisect_left(versions, stop, key=_mod_revision)
             changes.add(versions[:end])
             if end < max_changes:
                 return stop
-            if len(changes) >= max_changes or changes.size_bytes >= GATHERED_BYTES:
-                stop = min(stop, versions[-1].mod_revision + 1)
             yield
+            versions = self._store.some_changes(start, len(changes), max_changes)
 
     def _tell_topic(self, group: Group, topic: Topic, versions: list[Version], revision: int) -> Iterator[None]:
-        """Under a header of this revision.  Clients that read are waited for, but not for long."""
+        """Send these changes to the watches of a topic.  The header of the last response has this revision."""
+        cursor = group.cursor
+        while topic.watches:
+            sent = yield from self._tell_response(group, topic, versions, revision, cursor)
+            if sent in (0, len(versions)):
+                return
+            versions = versions[sent:]
+            cursor = versions[0].mod_revision
+
+    def _tell_response(
+        self, group: Group, topic: Topic, versions: list[Version], revision: int, cursor: int
+    ) -> Generator[None, None, int]:
+        """Send one response with the first of these changes, and return how many it holds (0 if no client had room).
+
+        Clients that read are waited for, but not for long.  The other watches leave the group and resume at `cursor`.
+        """
         left: dict[WatchStream, list[Watch]] = {}
         for watch in topic.watches:
             left.setdefault(watch.stream, []).append(watch)
         bulletin: Bulletin | None = None
-        for _ in range(MAX_ROUNDS):
+        for _ in range(self._max_rounds):
             ready = [watches for watches in left.values() if self._teller.has_room(watches[-1])]
             if not ready:
                 break
@@ -162,20 +181,21 @@ class Masses:
                     yield
                 self._teller.begin_turn()
             for watches in ready:
-                yield from self._tell_some(group, watches, bulletin)
+                yield from self._tell_some(group, watches, bulletin, cursor)
             left = {stream: watches for stream, watches in left.items() if watches}
             if not left:
-                return
+                break
             yield
             self._teller.begin_turn()
         for watches in left.values():
             for watch in watches:
                 if watch.group is group:
-                    self._wait(watch, group.cursor)
+                    self._wait(watch, cursor)
                 if self._is_spent(1):
                     yield
+        return 0 if bulletin is None else len(bulletin.events)
 
-    def _tell_some(self, group: Group, watches: list[Watch], bulletin: Bulletin) -> Iterator[None]:
+    def _tell_some(self, group: Group, watches: list[Watch], bulletin: Bulletin, cursor: int) -> Iterator[None]:
         """Those of one stream for which there is room."""
         steps = 1 + len(bulletin.response) * self._max_steps // STEP_BYTES
         while watches and self._teller.has_room(watches[-1]):
@@ -185,7 +205,7 @@ class Masses:
             if len(bulletin.response) > MAX_BULLETIN_BYTES:
                 self._give_up(watch)
             else:
-                self._teller.tell(watch, bulletin, group.cursor)
+                self._teller.tell(watch, bulletin, cursor)
             if self._is_spent(steps):
                 yield
                 self._teller.begin_turn()
@@ -199,18 +219,20 @@ class Masses:
         return True
 
     def _write(self, subject: Subject, versions: list[Version], revision: int) -> Generator[None, None, Bulletin]:
-        """It ends early where it is too large."""
+        """Encode the first response of these changes.  It is incomplete if it exceeds MAX_BULLETIN_BYTES."""
         events: list[Event] = []
         size_bytes = step_bytes = 0
         for number, version in enumerate(versions, 1):
             has_previous = subject.wants_previous and version.version != 1
             event = encode_event(version, self._store.version_before(version) if has_previous else None)
             events.append((version.mod_revision, event))
+            size_bytes += len(event)
             step_bytes += len(event)
+            is_first_revision = version.mod_revision == events[0][0]
+            if size_bytes > (MAX_BULLETIN_BYTES if is_first_revision else self._response_bytes):
+                break
             if number % self._max_steps == 0 or step_bytes > STEP_BYTES:
-                size_bytes += step_bytes
                 step_bytes = 0
-                if size_bytes > MAX_BULLETIN_BYTES:
-                    break
                 yield
-        return Bulletin(self._header.write(revision), events)
+        part = first_response(events, self._response_bytes)
+        return Bulletin(self._header.write(revision if len(part) == len(versions) else part[-1][0]), part)

@@ -1,12 +1,15 @@
 """Sends watches their events, as far as their clients read.
 
-A call with more than LOW_WATER_BYTES unsent is sent no events; one with less gets at most TURN_BYTES more in a turn,
-and one response.
+A call with more than LOW_WATER_BYTES unsent is sent no events; one with less gets at most
+`EtcdOptions.watch_turn_bytes` more in a turn, and one response.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
+from itertools import accumulate
+from operator import itemgetter
 from typing import Final
 
 from quorate.net.grpc.calls import ServerOptions
@@ -15,8 +18,20 @@ from quorate.services.etcd.watching.groups import Watch
 from quorate.services.etcd.watching.news import Event
 
 LOW_WATER_BYTES: Final = ServerOptions().low_water_bytes
-TURN_BYTES: Final = 256 << 10
-"""Enough for an event for each of a thousand watches of one stream."""
+_revision: Final = itemgetter(0)
+
+
+def first_response(events: Sequence[Event], max_bytes: int) -> Sequence[Event]:
+    """Return the leading events that belong in one response: whole revisions, up to `max_bytes`.
+
+    A revision is never split, so one that exceeds the limit gets a response of its own.
+    """
+    for index, size_bytes in enumerate(accumulate(len(event) for _, event in events)):
+        if size_bytes > max_bytes:
+            revision = events[index][0]
+            count = bisect_left(events, revision, key=_revision) or bisect_right(events, revision, key=_revision)
+            return events[:count]
+    return events
 
 
 class Bulletin:
@@ -35,9 +50,10 @@ class Bulletin:
 
 
 class Teller:
-    def __init__(self, max_response_bytes: int, wait: Callable[[Watch, int], None]) -> None:
+    def __init__(self, max_response_bytes: int, turn_bytes: int, wait: Callable[[Watch, int], None]) -> None:
         """`wait(watch, revision)`: it has to be told of all from there on later, because its client does not read."""
         self._max_response_bytes = max_response_bytes
+        self._turn_bytes = turn_bytes
         self._wait = wait
         self._turn = 0
 
@@ -50,7 +66,7 @@ class Teller:
         stream = watch.stream
         if stream.turn != self._turn:
             stream.turn = self._turn
-            stream.room = TURN_BYTES if stream.call.unsent_bytes() <= LOW_WATER_BYTES else 0
+            stream.room = self._turn_bytes if stream.call.unsent_bytes() <= LOW_WATER_BYTES else 0
         return stream.room > 0
 
     def tell(self, watch: Watch, bulletin: Bulletin, cursor: int) -> None:

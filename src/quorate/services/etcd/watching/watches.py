@@ -14,11 +14,14 @@ Whatever clients ask for, a turn of the loop does a bounded part of it.  A batch
 leaves the whole group behind, which then catches up as any other; and what is too much for a step of that is told in
 many (`masses`).  Watches that end by the thousand, with their connection or by a compaction, do so in steps as well.
 
+Any `send` can close streams before it returns, its own or another: a node that holds too much unsent data closes its
+slowest connection.  So a loop that sends must check again that each watch or stream still exists.
+
 Where etcd 3.4 and this differ: a request for progress is answered only when all watches of the stream were told of all
 up to the revision in the answer (as etcd 3.6 does; 3.4 answers at once, and a client that trusts it misses what its
 lagging watches were not told yet).  Several requests that wait, or came in one turn of the loop, are one answer: it
 says all that they asked.  A watch that compaction ended is forgotten, and its id is free.  Of one batch, a watch gets
-one response with all revisions, under the header of the last.
+one response with all revisions, under the header of the last, unless that exceeds `watch_response_bytes`.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ from quorate.services.etcd.watching.masses import Masses
 from quorate.services.etcd.watching.memory import STREAM_BYTES, Memory
 from quorate.services.etcd.watching.news import News
 from quorate.services.etcd.watching.stream import WatchStream
-from quorate.services.etcd.watching.telling import Bulletin, Teller
+from quorate.services.etcd.watching.telling import Bulletin, Teller, first_response
 
 FRAGMENT_OVERHEAD_BYTES: Final = 512 << 10
 """etcd splits a response that is larger than a request may be, and this."""
@@ -65,8 +68,10 @@ class Watching:
         self._header = header
         self._progress_interval_ms = options.watch_progress_interval_ms
         self._max_steps = options.watch_step
-        self._teller = Teller(options.max_request_bytes + FRAGMENT_OVERHEAD_BYTES, self._wait)
-        self._masses = Masses(store, header, self._teller, options.watch_step, self._wait, self._give_up)
+        self._step_delay_s = options.watch_step_delay_ms / 1000
+        self._response_bytes = options.watch_response_bytes
+        self._teller = Teller(options.max_request_bytes + FRAGMENT_OVERHEAD_BYTES, options.watch_turn_bytes, self._wait)
+        self._masses = Masses(store, header, self._teller, options, self._wait, self._give_up)
         self._memory = Memory()
         self._synced = Group(store.revision + 1)
         self._laggards = Laggards()
@@ -163,7 +168,8 @@ class Watching:
         for watch, due_ms in list(islice(self._progress.items(), self._max_steps)):
             if due_ms > now_ms:
                 break
-            del self._progress[watch]
+            if self._progress.pop(watch, None) is None:
+                continue  # An earlier notification closed its stream.
             self._progress[watch] = now_ms + self._progress_interval_ms
             self._notify_progress(watch)
 
@@ -181,6 +187,9 @@ class Watching:
             self.refuse(stream, EtcdError.TOO_MANY_REQUESTS.message)
             return
         stream.call.send(responses.created(self._header.write(store.revision), watch.id_field))
+        if stream not in self._streams:  # The send closed it.
+            self._memory.give_back(stream.account, watch.held_bytes)
+            return
         if watch.start < store.compacted_revision:
             self._memory.give_back(stream.account, watch.held_bytes)
             self._tell_compacted(watch)
@@ -225,7 +234,7 @@ class Watching:
                 continue
             rights = self._accounts.rights(stream.user, self._accounts.revision)
             for watch in [*stream.watches.values()]:
-                if not rights.may_read(watch.subject.key, watch.subject.end):
+                if watch.watch_id in stream.watches and not rights.may_read(watch.subject.key, watch.subject.end):
                     self._end(watch, rights.key_error.reason)
 
     def refuse(self, stream: WatchStream, reason: str) -> None:
@@ -345,6 +354,11 @@ class Watching:
             self._overtaken += self._laggards.take_before(compacted_revision)
             self._cancel_overtaken()
 
+    def _overtake(self, group: Group) -> None:
+        """Start to cancel the watches of a group whose cursor has been compacted."""
+        self._overtaken.append(group)
+        self._schedule()
+
     def _cancel_overtaken(self) -> None:
         """As many as one turn may take."""
         room = self._max_steps
@@ -381,18 +395,31 @@ class Watching:
         """Send what was noted to all whom it concerns; whose client does not read stays at `cursor`."""
         self._teller.begin_turn()
         tell = self._teller.tell
+        may_need_splitting = news.events_bytes > self._response_bytes
         for topic, events in news.take().items():
-            bulletin = Bulletin(self._header.write(header_revision or events[-1][0]), events)
-            for watch in [*topic.watches]:
-                if watch.group is not None:  # As above.
-                    tell(watch, bulletin, cursor)
+            resume_at = cursor
+            while topic.watches:
+                part = first_response(events, self._response_bytes) if may_need_splitting else events
+                is_last = len(part) == len(events)
+                revision = header_revision if header_revision and is_last else part[-1][0]
+                bulletin = Bulletin(self._header.write(revision), part)
+                for watch in [*topic.watches]:
+                    if watch.group is not None:  # As above.
+                        tell(watch, bulletin, resume_at)
+                if is_last:
+                    break
+                del events[: len(part)]
+                resume_at = events[0][0]
 
     # --- steps ---
 
     def _schedule(self) -> None:
         if not self._step_is_due:
             self._step_is_due = True
-            asyncio.get_running_loop().call_soon(self._step)
+            if self._step_delay_s:
+                asyncio.get_running_loop().call_later(self._step_delay_s, self._step)
+            else:
+                asyncio.get_running_loop().call_soon(self._step)
 
     def _step(self) -> None:
         """A bounded part of each kind of work, once a turn of the loop, so that others' requests come between."""
@@ -445,10 +472,15 @@ class Watching:
                         stream.resumed = watch
                 if stream.waiting:
                     continue
-            del self._resuming[stream]
+            self._resuming.pop(stream, None)
 
     def _catch_up(self, group: Group) -> None:
         """The group whose turn it is."""
+        if group.cursor < self._store.compacted_revision:
+            # `_look_for_compaction` sees only the groups that are queued at that moment.  The watches of a fan-out that
+            # was in progress are queued later, at their old cursor.
+            self._overtake(group)
+            return
         if group.joining:
             group.gather(self._max_steps)
             self._laggards.put(group)
@@ -517,8 +549,7 @@ class Watching:
             self._mass = None
             self._laggards.unpark()
             if group.cursor < self._compacted_revision:
-                self._overtaken.append(group)
-                self._cancel_overtaken()
+                self._overtake(group)
             else:
                 self._arrive(group)
 
