@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
+from quorate.net.errors import ContainedError
 from quorate.net.turns import CLOSED_AT_ONCE, FIRST_SHARE_BYTES, LITTLE_BYTES, TURN_S, Turns
 
 WORK_S = TURN_S / 4
@@ -173,7 +174,7 @@ def test_who_is_gone_or_fails_does_not_hold_up_the_others() -> None:
     failing.bring(b"fail")
     last.bring(b"x")
     loop.turns.forget(gone)
-    with pytest.raises(ValueError, match="fail"):
+    with pytest.raises(ContainedError, match="ValueError"):
         loop.turn()
     assert loop.served == [("failing", 4), ("failing", -1)]
     assert loop.turn() == [("last", 1)]

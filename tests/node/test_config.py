@@ -175,6 +175,16 @@ def test_a_wrong_setting_is_named_with_what_is_allowed(changes: dict[str, Any], 
     assert any(expected in problem for problem in found), found
 
 
+def test_session_timeout_range_is_configurable_and_validated() -> None:
+    assert make_config(minimal()).zookeeper.min_session_timeout_ms == 4_000
+    assert (
+        make_config(minimal(), {"zookeeper.max_session_timeout_ms": 90_000}).zookeeper.max_session_timeout_ms == 90_000
+    )
+    assert problems(minimal(zookeeper={"max_session_timeout_ms": 3_000})) == (
+        "zookeeper.max_session_timeout_ms = 3000: must be at least zookeeper.min_session_timeout_ms (4000)",
+    )
+
+
 def test_services_come_in_one_order_however_they_are_named() -> None:
     assert make_config(minimal(services=["etcd", "zookeeper"])).services == ("zookeeper", "etcd")
     assert make_config(minimal(), {"services": "etcd"}).services == ("etcd",)

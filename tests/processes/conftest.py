@@ -36,8 +36,8 @@ def make_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Mak
 
 @pytest.fixture
 def cluster(make_cluster: MakeCluster) -> Cluster:
-    """Three nodes, started and led."""
-    return make_cluster().start()
+    """Three nodes, started and led.  They grant short ZooKeeper sessions, so that tests of expiry are quick."""
+    return make_cluster(settings={"zookeeper": {"min_session_timeout_ms": 1_000}}).start()
 
 
 CLUSTERS = pytest.StashKey[list[Cluster]]()

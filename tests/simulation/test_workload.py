@@ -9,7 +9,7 @@ import pytest
 
 from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import KV
-from quorate.services.zookeeper.service import ZOOKEEPER
+from quorate.services.zookeeper.service import make_service
 from quorate.simulation.cluster import ClusterSettings, SimulatedCluster, client_host
 from quorate.simulation.plan import Plan
 from quorate.simulation.scheduler import Simulation
@@ -17,6 +17,7 @@ from quorate.simulation.trace import Trace
 from quorate.simulation.workload.client import WorkloadOptions
 from quorate.simulation.workload.simulated import SimulatedZooKeeperWorkload
 from quorate.simulation.workload.workload import Workload
+from quorate.simulation.zookeeper_store import SESSION_TIMEOUTS
 
 CLIENTS = 10
 WHAT_A_RUN_SEES = (
@@ -32,7 +33,7 @@ class World:
 
     def __init__(self, seed: int, *, max_operations: int | None = None) -> None:
         self.simulation = Simulation(seed=seed)
-        self.cluster = SimulatedCluster(self.simulation, ClusterSettings(3, ZOOKEEPER))
+        self.cluster = SimulatedCluster(self.simulation, ClusterSettings(3, make_service(SESSION_TIMEOUTS)))
         for node in self.cluster.members:
             self.cluster.start(node)
         options = WorkloadOptions(seed, CLIENTS, max_operations=max_operations)
@@ -120,7 +121,7 @@ def test_a_client_stops_after_its_operations_and_all_runs_alike_from_one_seed() 
 def test_the_simulator_can_use_it() -> None:
     simulation = Simulation(seed=3)
     simulation.trace = Trace()
-    cluster = SimulatedCluster(simulation, ClusterSettings(3, ZOOKEEPER))
+    cluster = SimulatedCluster(simulation, ClusterSettings(3, make_service(SESSION_TIMEOUTS)))
     for node in cluster.members:
         cluster.start(node)
     plan = Plan(seed=3, clients=4, operations_per_s=40.0, client_numbers=(0, 3))

@@ -21,6 +21,7 @@ from kazoo.client import KazooClient, KazooState
 import quorate
 from quorate.client import messages
 from quorate.client.etcd import EtcdClient
+from quorate.client.zookeeper import ZooKeeperClient
 from quorate.storage.memory_disk import MemoryFile
 from quorate.testing import ServerTestCase
 
@@ -40,6 +41,15 @@ def zookeeper_client(address: str) -> Iterator[KazooClient]:
 
 def port_of(address: str) -> int:
     return int(address.rpartition(":")[2])
+
+
+def test_zookeeper_session_timeout_is_at_least_four_seconds_by_default() -> None:
+    async def granted_ms(address: str) -> int:
+        async with ZooKeeperClient([address], Random(1), timeout_ms=1_000) as client:
+            return client.timeout_ms
+
+    with quorate.Server() as server:
+        assert asyncio.run(granted_ms(server.zookeeper)) == 4_000
 
 
 def test_clients_of_both_kinds_are_served() -> None:

@@ -384,7 +384,7 @@ class Links:
         link.task.add_done_callback(self._ended)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        """What it raised goes to the loop, which logs it."""
+        """Pass the task's exception to the event loop, which stops the node."""
         del self._tasks[task]
         if not task.cancelled():
             task.result()

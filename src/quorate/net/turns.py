@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from quorate.net.errors import ContainedError
 from quorate.net.unsent import Unsent
 
 LITTLE_BYTES: Final = 8 << 10
@@ -212,10 +213,10 @@ class Turns:
                 self.held.note(backlog, 0)
             try:
                 client.serve(share)
-            except BaseException:
+            except Exception as error:
                 # As the loop does where `data_received` fails.
                 client.abort()
-                raise
+                raise ContainedError(f"a connection was closed after an internal error: {error!r}") from error
             if not client.waits:
                 client.adjust_reading()
             began_s, now_s = now_s, self.clock()

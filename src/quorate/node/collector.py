@@ -1,16 +1,25 @@
-"""Keeps the stops of Python's garbage collector short.
+"""Schedules Python's cyclic garbage collector so that a node frees every reference cycle without long pauses.
 
-A collection takes about half a microsecond for each object that it looks at, and a store may have millions.  Nothing on
-the hot path makes reference cycles.  So the old generation is never collected, and the two young ones stay small.
+A collection takes about 0.2 microseconds per object, and a node may hold millions.  So there are three levels:
 
-A cycle that lives long is therefore a leak.  Connections and calls must break theirs when they end.  The usual cause is
-an object that keeps an exception or a cancelled task: the traceback refers back to it.  `tests/garbage.py` tests that.
+1. The two young generations are collected automatically, and are kept small.
+2. The old generation is collected after objects were promoted to it, and every few seconds.  When that takes more than
+   `FREEZE_AFTER_S`, the survivors are frozen (`gc.freeze`), and later collections skip them.  The pause therefore does
+   not depend on the size of the store.
+3. Frozen objects are still freed by reference counting, but a cycle that dies after it was frozen needs a full
+   collection.  That is the only pause that grows with the heap, so it becomes rarer as it gets longer.  Before a long
+   one, the node transfers its leadership, so that the cluster keeps serving.
+
+Only `quorate node` does this.  The objects worker and nodes embedded in an application use Python's default collector.
 """
 
 from __future__ import annotations
 
 import asyncio
 import gc
+import random
+import time
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 YOUNG_OBJECTS: Final = 25_000
@@ -18,24 +27,84 @@ YOUNG_COLLECTIONS: Final = 2
 """After so many, the middle generation is collected too."""
 NEVER: Final = 1 << 30
 LOOK_S: Final = 0.25
+OLD_INTERVAL_S: Final = 2.0
+FREEZE_AFTER_S: Final = 0.01
+SHORT_PAUSE_S: Final = 0.03
+"""A full collection that is no longer than this runs at the minimum interval."""
+MIN_FULL_INTERVAL_S: Final = 60.0
+MAX_FULL_INTERVAL_S: Final = 3_600.0
 
 
 def tune_collector() -> None:
-    """For the whole process."""
+    """Turn off automatic collection of the old generation for the whole process.  `Collector` schedules it instead."""
     gc.set_threshold(YOUNG_OBJECTS, YOUNG_COLLECTIONS, NEVER)
 
 
-async def keep_generations_small() -> None:
-    """Run until cancelled.
+class Collector:
+    """Runs the collections that the interpreter does not start by itself."""
+
+    def __init__(
+        self, before_pause: Callable[[float], Awaitable[None]], cpu_clock: Callable[[], float] = time.thread_time
+    ) -> None:
+        """Create a collector.
+
+        Args:
+            before_pause: Awaited before each full collection, with its expected duration in seconds.
+            cpu_clock: Measures collections, in seconds.  CPU time does not depend on the load of the machine.
+        """
+        self._before_pause = before_pause
+        self._cpu_clock = cpu_clock
+        self._full_pause_s = 0.0
+        """Expected duration of a full collection: that of the last one, plus the cost of everything frozen since."""
+        self._jitter = random.uniform(0.8, 1.0)
+        """Keeps nodes that were started together from pausing at the same time."""
+
+    async def run(self) -> None:
+        """Collect periodically until cancelled."""
+        loop = asyncio.get_running_loop()
+        last_old_s = last_full_s = loop.time()
+        while True:
+            await asyncio.sleep(LOOK_S)
+            has_promoted = gc.get_count()[2] > 0
+            if loop.time() - last_full_s >= self._full_interval_s():
+                await self._before_pause(self._full_pause_s)
+                self.collect_all()
+                last_old_s = last_full_s = loop.time()
+            elif has_promoted or loop.time() - last_old_s >= OLD_INTERVAL_S:
+                self.collect_unfrozen()
+                last_old_s = loop.time()
+            else:
+                collect_if_crowded()
+
+    def collect_unfrozen(self) -> None:
+        """Free the cycles that are not frozen, and freeze the survivors if they make this slow."""
+        pause_s = self._collect()
+        if pause_s > FREEZE_AFTER_S:
+            gc.freeze()
+            self._full_pause_s += pause_s
+
+    def collect_all(self) -> None:
+        """Free all cycles, including frozen ones, and freeze the survivors."""
+        gc.unfreeze()
+        self._full_pause_s = self._collect()
+        gc.freeze()
+
+    def _collect(self) -> float:
+        started_s = self._cpu_clock()
+        gc.collect()
+        return self._cpu_clock() - started_s
+
+    def _full_interval_s(self) -> float:
+        """Return about a minute for a pause of 30 ms, 10 minutes for 100 ms, and an hour for 250 ms or more."""
+        factor = max(self._full_pause_s / SHORT_PAUSE_S, 1.0) ** 2
+        return min(MIN_FULL_INTERVAL_S * factor, MAX_FULL_INTERVAL_S) * self._jitter
+
+
+def collect_if_crowded() -> None:
+    """Collect the young generations if they have grown without the interpreter noticing.
 
     The interpreter counts new objects minus freed ones.  While thousands of connections come and as many go, that count
     stands still, and the youngest generation grows all the same.
     """
-    while True:
-        await asyncio.sleep(LOOK_S)
-        collect_if_crowded()
-
-
-def collect_if_crowded() -> None:
     if len(gc.get_objects(0)) > YOUNG_OBJECTS:
         gc.collect(1 if gc.get_count()[1] >= YOUNG_COLLECTIONS else 0)

@@ -38,3 +38,5 @@ class Environment:
     watch_loop: bool = True
     """Measure how long the loop stands still.  A simulated one does so only where it is told to."""
     pace: ApplyPace = ApplyPace()
+    owns_loop: bool = False
+    """The event loop runs nothing but this node, so the node installs its own exception handler."""

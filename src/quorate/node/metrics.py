@@ -42,7 +42,7 @@ SYNC_BOUNDS_S: Final = (
     10.0,
 )
 STALL_BOUNDS_S: Final = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4)
-HANDOVER_REASONS: Final = ("disk", "loop", "code", "removal", "request", "stop")
+HANDOVER_REASONS: Final = ("disk", "loop", "code", "gc", "removal", "request", "stop")
 """The first two are the values of `stalls.Stall`; "code": a service could not do what its leader must."""
 PEER_TROUBLES: Final = ("link", "snapshot")
 

@@ -28,6 +28,7 @@ from quorate.consensus.replica import (
     SendSnapshot,
 )
 from quorate.net.connection import Direction
+from quorate.net.errors import ContainedError
 from quorate.net.handshake import Handshake, LocalIdentity
 from quorate.net.links import Links
 from quorate.net.listener import PeerListener
@@ -289,6 +290,8 @@ class Node:
 
         Where this node belongs to no cluster yet, it serves as soon as it does.
         """
+        if self._environment.owns_loop:
+            self._loop.set_exception_handler(self._handle_loop_exception)
         self._roster.tick(self._now_ms())
         member = self._roster.standing is Standing.MEMBER
         if member:
@@ -371,7 +374,7 @@ class Node:
                 link.queue((CLUSTER_GROUP, Stopping()))
             # At once: a node that leads nothing is gone in a moment.
             self._links.flush()
-            await self._give_up_leaderships()
+            await self._give_up_leaderships("stop", "this node stops")
         if self._tick_handle is not None:
             self._tick_handle.cancel()
         self._watch.loop.stop()
@@ -397,12 +400,12 @@ class Node:
             await self._guards.audit.close()
         self._log.close()
 
-    async def _give_up_leaderships(self) -> None:
+    async def _give_up_leaderships(self, kind: str, reason: str) -> None:
         led = [group for group in self._groups.values() if len(group.replica.configuration().voters) > 1]
         # Where all nodes stop at once there is nobody to hand over to, and none of them should wait for that.
         await asyncio.gather(
             *(
-                self.hand_overs.hand_over(group, "stop", "this node stops", most_ms=MAX_STOP_WAIT_MS)
+                self.hand_overs.hand_over(group, kind, reason, most_ms=MAX_STOP_WAIT_MS)
                 for group in led
                 if group.leads()
             )
@@ -443,6 +446,24 @@ class Node:
         self._driver.halt()
         if not self.failed.done():
             self.failed.set_result(error)
+
+    def _handle_loop_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """Log an uncaught exception, then close the affected connection or stop the node.
+
+        A callback that raised has abandoned its work halfway, often on behalf of many clients.  If the node kept
+        running, their streams would stay open and never receive another message.
+        """
+        loop.default_exception_handler(context)
+        error, transport = context.get("exception"), context.get("transport")
+        if transport is not None:
+            transport.abort()
+        elif "handle" in context and error is not None and not isinstance(error, ContainedError):
+            self._fail(error)
+
+    async def prepare_for_pause(self, pause_s: float) -> None:
+        """Transfer leadership if blocking the event loop for this long could cause an election."""
+        if pause_s * 1000 >= self._watch.stalls.dangerous_ms and not self._stopping:
+            await self._give_up_leaderships("gc", "a long garbage collection is due")
 
     # --- members -----------------------------------------------------------------------------
 

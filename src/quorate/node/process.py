@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import logging
 import os
 import random
@@ -15,7 +14,7 @@ from functools import partial
 from quorate.formats import UnknownFormat
 from quorate.logs import set_up_logging
 from quorate.node.addresses import wildcard_mismatch
-from quorate.node.collector import keep_generations_small, tune_collector
+from quorate.node.collector import Collector, tune_collector
 from quorate.node.config import SERVICE_GROUPS, NodeConfig
 from quorate.node.descriptors import fit_connections
 from quorate.node.environment import Environment
@@ -83,14 +82,12 @@ async def _run(config: NodeConfig) -> int:
     except OSError as error:
         _log.error("the data folder %s cannot be used: %s", config.data, error)
         return EXIT_WRONG_CONFIGURATION
-    collecting = asyncio.create_task(keep_generations_small())
     try:
         if problems := listener_problems(config):
             _log.error("cannot start: %s", "; ".join(problems))
             return EXIT_FAILED
         return await run_on(config, disk, stopping, reload)
     finally:
-        collecting.cancel()
         disk.close()
 
 
@@ -100,7 +97,7 @@ async def run_on(config: NodeConfig, disk: Disk, stopping: asyncio.Event, reload
     `reload`: certificates and tokens are to be read again now.
     """
     environment = Environment(
-        disk, lambda: time.time_ns() // 1_000_000, time.monotonic, random.SystemRandom(), os.getpid()
+        disk, lambda: time.time_ns() // 1_000_000, time.monotonic, random.SystemRandom(), os.getpid(), owns_loop=True
     )
     try:
         guards = Guards.post(config, environment.wall_ms)
@@ -112,8 +109,10 @@ async def run_on(config: NodeConfig, disk: Disk, stopping: asyncio.Event, reload
         node = await start_node(config, disk, lambda settings: Node(settings, environment, services, guards=guards))
     except (*DAMAGED, *_MISFIT, *_REFUSED_BY_SYSTEM) as error:
         return _explain("cannot start", error)
-    gc.collect()
-    gc.freeze()
+    collector = Collector(node.prepare_for_pause)
+    collector.collect_all()
+    collecting = asyncio.create_task(collector.run())
+    collecting.add_done_callback(lambda done: done.cancelled() or done.result())
     # Before it belongs to a cluster, it serves its peers and its operators only, and says so itself.
     clients = "".join(f"{name} clients on {address}, " for name, address in config.clients().items())
     clients = clients if node.groups() else ""
@@ -123,10 +122,10 @@ async def run_on(config: NodeConfig, disk: Disk, stopping: asyncio.Event, reload
             _log.warning("listen.%s: %s", name, mismatch)
     node.failed.add_done_callback(lambda _: stopping.set())
     refreshing = asyncio.create_task(guards.keep_fresh(reload or asyncio.Event()))
-    # What ends it goes to the loop, which logs it: certificates would not be renewed any more.
-    refreshing.add_done_callback(lambda done: done.cancelled() or done.result())
+    refreshing.add_done_callback(_log_refresh_failure)
     await stopping.wait()
     refreshing.cancel()
+    collecting.cancel()
     failure = node.failed.result() if node.failed.done() else None
     if isinstance(failure, RemovedFromCluster):
         _log.warning("this node stops: %s", failure)
@@ -140,6 +139,12 @@ async def run_on(config: NodeConfig, disk: Disk, stopping: asyncio.Event, reload
         _log.error("started again, this node sets the damaged data aside, and the others refill it")
         return EXIT_FAILED
     return code
+
+
+def _log_refresh_failure(task: asyncio.Task[None]) -> None:
+    """The node keeps serving with the certificates that it has: a bad file would otherwise stop every node at once."""
+    if not task.cancelled():
+        _log.error("certificates and tokens are no longer reloaded: restart this node", exc_info=task.exception())
 
 
 def host_services(config: NodeConfig, callers: Tokens | None = None) -> list[HostedService]:

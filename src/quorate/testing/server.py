@@ -166,7 +166,13 @@ class Server:
             if self._folder is not None:
                 self._disk = RealDisk(self._folder)
             environment = Environment(
-                self._disk, _wall_ms, time.monotonic, random.SystemRandom(), os.getpid(), watch_loop=False
+                self._disk,
+                _wall_ms,
+                time.monotonic,
+                random.SystemRandom(),
+                os.getpid(),
+                watch_loop=False,
+                owns_loop=True,
             )
             config = self._config()
             services = [*host_services(config), *self._host_objects()]

@@ -12,6 +12,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
+from quorate.net.errors import ContainedError
 from quorate.net.grpc.calls import Call, StreamHandler
 from quorate.net.grpc.status import Code
 from quorate.services.etcd.errors import EtcdError
@@ -93,7 +94,7 @@ class _Handler:
             self._call.fail(failed.code, failed.message)
         except Exception as error:
             self._call.fail(Code.INTERNAL, f"this is a bug of the server's: {error!r}")
-            raise
+            raise ContainedError(f"a call failed with an internal error: {error!r}") from error
         else:
             if response is None:
                 self._call.finish()

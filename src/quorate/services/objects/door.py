@@ -281,7 +281,13 @@ class ObjectsDoor:
     def _start(self, work: Coroutine[None, None, None]) -> None:
         running = asyncio.get_running_loop().create_task(work)
         self._running[running] = None
-        running.add_done_callback(self._running.pop)
+        running.add_done_callback(self._task_ended)
+
+    def _task_ended(self, task: asyncio.Task[None]) -> None:
+        """Pass the task's exception to the event loop, which stops the node: its caller would never get a response."""
+        del self._running[task]
+        if not task.cancelled():
+            task.result()
 
     def _carry_out(self, asked: Asked) -> None:
         """What somebody takes this node for the leader for: a call, or a transaction that was fought over elsewhere."""

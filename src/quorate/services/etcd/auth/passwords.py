@@ -19,7 +19,9 @@ from typing import Any, Final, NamedTuple
 import bcrypt
 
 from quorate.consensus.replica import RandomSource
+from quorate.net.errors import ContainedError
 from quorate.net.grpc.calls import Call
+from quorate.net.grpc.status import Code
 from quorate.services.etcd.errors import EtcdError, Refusal
 
 MAX_BYTES: Final = 72
@@ -110,9 +112,14 @@ class Passwords:
 
     def _end(self, job: _Job, done: asyncio.Future[Any]) -> None:
         self._idle += 1
-        if not done.cancelled():
-            job.then(done.result())
+        if done.cancelled():
+            return
+        if (error := done.exception()) is not None:
+            job.call.fail(Code.INTERNAL, "the password could not be hashed or checked: see the server's log")
             self._begin()
+            raise ContainedError(f"bcrypt failed: {error!r}") from error
+        job.then(done.result())
+        self._begin()
 
 
 def _is_right(password: bytes, hashed: bytes) -> bool:

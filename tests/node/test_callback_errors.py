@@ -1,0 +1,54 @@
+"""An exception that escapes from an event loop callback closes the affected connection or stops the node."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from random import Random
+from typing import NoReturn
+
+import pytest
+
+import quorate
+from quorate.client.zookeeper import ZooKeeperClient
+from quorate.net.turns import LITTLE_BYTES
+from quorate.services.etcd.watching import Watching
+from quorate.services.zookeeper.connection import Connection
+
+LIMIT_S = 30
+WATCH_FROM_REVISION_1 = b'{"create_request": {"key": "YQ==", "start_revision": 1}}'
+
+
+def bug(*_: object) -> NoReturn:
+    raise RuntimeError("injected bug")
+
+
+def send_and_wait_for_close(address: str, data: bytes) -> None:
+    host, _, port = address.rpartition(":")
+    with socket.create_connection((host, int(port)), LIMIT_S) as connection:
+        connection.sendall(data)
+        try:
+            while connection.recv(1 << 16):
+                pass
+        except ConnectionResetError:
+            pass
+
+
+def test_error_in_a_shared_callback_stops_the_node_and_closes_its_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Watching, "_step", bug)
+    head = b"POST /v3/watch HTTP/1.1\r\nHost: test\r\nContent-Length: %d\r\n\r\n" % len(WATCH_FROM_REVISION_1)
+    with pytest.raises(quorate.NodeStopped, match="injected bug"), quorate.Server() as server:
+        send_and_wait_for_close(server.address, head + WATCH_FROM_REVISION_1)
+
+
+@pytest.mark.parametrize("size_bytes", [1, 2 * LITTLE_BYTES], ids=["served at once", "queued"])
+def test_error_while_serving_one_connection_closes_only_that_connection(size_bytes: int) -> None:
+    async def root_exists(address: str) -> bool:
+        async with ZooKeeperClient([address], Random(1)) as client:
+            return await client.exists("/") is not None
+
+    with quorate.Server() as server:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Connection, "serve", bug)
+            send_and_wait_for_close(server.zookeeper, bytes(size_bytes))
+        assert asyncio.run(root_exists(server.zookeeper))
