@@ -116,7 +116,8 @@ class CannotStart(QuorateError):
 class ObjectError(QuorateError):
     """A method's or a transaction's answer where it cannot do what it was asked for.  Nothing was changed.
 
-    Derive your own from it.  It reaches the caller with its arguments, which must have a JSON form.
+    Derive your own from it.  It reaches the caller with its arguments and attributes, which must have a JSON form.
+    An attribute is converted back to its type if the class body or the `__init__` parameter of that name declares it.
     """
 
 

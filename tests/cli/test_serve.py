@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import types
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 import quorate
+from quorate.cli.cluster_folder import node_folder
 from quorate.cli.errors import CommandError
 from quorate.cli.main import main
 from quorate.cli.serve import _check_fields
@@ -60,3 +62,37 @@ def test_what_the_settings_say_is_not_said_beside_them(file: Path, option: tuple
     result = serve(file, "--config", file.parent / "node.toml", *option)
     assert result.exit_code == 2
     assert f"{option[0]} is for nodes that all run here" in result.output
+
+
+STOCK = "import quorate\nclass Stock(quorate.Object):\n    items: int = 0\n    def add(self) -> None: self.items += 1\n"
+
+
+@pytest.mark.parametrize(
+    "release",
+    [
+        STOCK + "    note: str = ''\n",
+        pytest.param(STOCK.replace("Object", "Object, version=2"), marks=pytest.mark.thorough),
+    ],
+    ids=["new field", "new version"],
+)
+def test_release_can_be_rolled_back_until_it_changes_an_object(tmp_path: Path, release: str) -> None:
+    file, data = tmp_path / "shop.py", tmp_path / "data"
+    data.mkdir()
+
+    def deploy(source: str, use: Callable[[quorate.Objects, Any], object]) -> None:
+        file.write_text(source)
+        names: dict[str, Any] = {}
+        exec(source, names)
+        _check_fields(file, data, offer_of(Code([names["Stock"]])), "")
+        with (
+            quorate.Server(node_folder(data, 0) / "data", objects=[names["Stock"]]) as server,
+            quorate.Objects(server.objects) as shop,
+        ):
+            use(shop, names["Stock"])
+
+    deploy(STOCK, lambda shop, stock: shop.call(stock.add, "a"))
+    deploy(release, lambda shop, stock: shop.get(stock, "a"))
+    deploy(STOCK, lambda shop, stock: shop.get(stock, "a"))
+    deploy(release, lambda shop, stock: shop.call(stock.add, "b"))
+    with pytest.raises(CommandError, match="For example: Stock b was written"):
+        deploy(STOCK, lambda shop, stock: None)

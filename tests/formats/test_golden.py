@@ -49,7 +49,7 @@ def test_stored_types_match_the_golden_schema() -> None:
     assert schema() == golden(SCHEMA, NEWEST).read_text(), HOW
 
 
-@pytest.mark.parametrize("name", ["objects_commands", "objects_snapshot"])
+@pytest.mark.parametrize("name", ["objects_commands", "objects_snapshot", "object_state"])
 def test_file_of_an_earlier_build_loads_with_the_same_content(name: str) -> None:
     """These files were written in format 3 before version 2 of the objects snapshot. Never regenerate them."""
     content = FORMATS[name].describe((GOLDEN / "earlier" / f"{name}.bin").read_bytes(), 3)

@@ -21,7 +21,7 @@ from quorate.objects.code import Code
 
 PAGE = Path(__file__).parents[2] / "docs" / "objects.md"
 TEXT = PAGE.read_text(encoding="utf-8")
-CLASSES, FIRST_CALLS, MORE_CLASSES, CALLS, REMINDER, READS, NEWER, TEST = re.findall(
+CLASSES, FIRST_CALLS, MORE_CLASSES, CALLS, REMINDER, ACCOUNT, READS, NEWER, TEST = re.findall(
     r"```python\n(.*?)```", TEXT, re.DOTALL
 )
 CURL = re.findall(r"^\$ (curl .*)\n(.*)\n", TEXT, re.MULTILINE)
@@ -73,5 +73,6 @@ def test_the_page(shop: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pyt
     run(TEST, names)
     names["test_nobody_gets_what_is_not_there"]()
     run(REMINDER, names)
+    run(ACCOUNT, names)
     run(NEWER, names)
-    Code([names["Reminder"], names["Stock"]])
+    Code([names["Reminder"], names["Account"], names["Stock"]])

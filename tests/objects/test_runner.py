@@ -308,9 +308,11 @@ def test_code_that_fails_leaves_no_trace(caplog: pytest.LogCaptureFixture) -> No
         assert ring.later == (Later(1_060_000, "/alarm/1/ring", b"{}", (), "again", is_timer=True),)
         assert not any(result.later or result.has_changed for result in failed)
         problems = [result.problem.message for result in failed if result.problem is not None]
-        assert problems[0].startswith("Alarm.fail raised SystemExit: 3 (test_runner.py:")
-        assert problems[1].endswith("that its declaration does not allow: Expected `int`, got `str` - at `rings`")
-        assert "which has no JSON form" in problems[2]
+        assert problems == [
+            "Alarm.fail raised SystemExit; see the node's log",
+            "Alarm.spoil left a state that its declaration does not allow; see the node's log",
+            "Alarm.answer raised TypeError; see the node's log",
+        ]
 
     play(scene, Code([Alarm]))
     assert "Alarm.fail of '1' failed\nTraceback" in caplog.text, "its author finds it in the node's log"

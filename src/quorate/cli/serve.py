@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shlex
 import subprocess
 import sys
+import tempfile
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 
 import click
@@ -19,7 +22,9 @@ from quorate.cli.local_cluster import run_cluster, this_command, token_option
 from quorate.cli.node import read_settings, run, watch_supervisor
 from quorate.cli.ports import BasePorts, check_ports
 from quorate.node.config import DEFAULT_OBJECTS, MAX_MEMBERS, NodeConfig, SettingValue
-from quorate.objects.offer import Offer, changes, read_offer
+from quorate.objects.compatibility import write_objects
+from quorate.objects.messages import ObjectName
+from quorate.objects.offer import Offer, changes, changes_types, read_offer
 
 DEFAULT_NODES = 3
 PEER_PORT_DISTANCE = 1000
@@ -36,7 +41,7 @@ Examples:
   quorate serve shop.py --config node.toml   one node of a cluster on several machines, with its settings
 
 After a change of FILE, press Ctrl-C and start again: the data stays. Where fields of a class have changed so that
-its objects do not fit any more, nothing starts, and you are told what to write.
+its stored objects do not fit any more, nothing starts, and you are told what to write.
 
 docs/objects.md shows how such a file is written.
 """
@@ -176,12 +181,57 @@ def _check_fields(file: Path, data: Path, offer: Offer, otherwise: str) -> None:
     known = known_classes(data)
     if known is not None:
         before = read_offer(known)
-        if problems := [*changes(before, offer)]:
-            raise CommandError("\n".join([f"{file} does not fit the objects in {data}:", *problems, otherwise]))
+        problems = dict(changes(before, offer))
+        # The declarations say only what may have been written. A release that wrote nothing can be rolled back.
+        suspects = {kind for kind in problems if not changes_types(before.classes[kind], offer.classes[kind])}
+        if suspects and (reasons := _unreadable(file, data, suspects)) is not None:
+            for kind in suspects - reasons.keys():
+                del problems[kind]
+            for kind, reason in reasons.items():
+                problems[kind] = f"{problems[kind].rstrip()}\n  For example: {reason}\n"
+        if problems:
+            lines = [f"{file} does not fit the objects in {data}:", *problems.values(), otherwise]
+            raise CommandError("\n".join(lines))
         if gone := [shape.name for name, shape in before.classes.items() if name not in offer.classes]:
             click.echo(f"{file} has no class {' and '.join(gone)} any more: its objects stay, out of reach.", err=True)
         offer = offer.after(before)
     note_classes(data, offer.as_text())
+
+
+def _unreadable(file: Path, data: Path, kinds: Collection[str]) -> dict[str, str] | None:
+    """Return which of these classes cannot read a stored object, and why. None: that could not be checked."""
+    objects = _newest_objects(data)
+    if objects is None:
+        return None
+    with tempfile.TemporaryFile(dir=data) as frames:
+        write_objects((each for each in objects if each[0].kind in kinds), frames)
+        frames.seek(0)
+        command = [sys.executable, "-P", "-m", "quorate.objects.compatibility", str(file.absolute())]
+        process = subprocess.run(command, stdin=frames, capture_output=True, text=True, check=False)
+    if process.returncode or not process.stdout:
+        click.echo(f"{file} failed while reading the stored objects:\n{process.stderr.strip()}", err=True)
+        return None
+    reasons: dict[str, str] = json.loads(process.stdout)
+    return reasons
+
+
+def _newest_objects(data: Path) -> Iterator[tuple[ObjectName, bytes]] | None:
+    """Return the objects of the most up-to-date node in a node's or a cluster's directory, or None if none loads."""
+    from quorate.node.process import stored_objects
+    from quorate.storage.identity import FILE_NAME
+    from quorate.storage.real_disk import RealDisk
+
+    newest_revision, newest = -1, None
+    for identity in [*data.glob(FILE_NAME), *sorted(data.glob(f"node-*/data/{FILE_NAME}"))]:
+        try:
+            with closing(RealDisk(identity.parent)) as disk:
+                revision, objects = stored_objects(disk)
+        except Exception as error:  # the node itself reports and repairs whatever is wrong with its directory
+            click.echo(f"The objects in {identity.parent} could not be checked: {error}", err=True)
+            continue
+        if revision > newest_revision:
+            newest_revision, newest = revision, objects
+    return newest
 
 
 def what_to_try(offer: Offer, configs: Sequence[NodeConfig], leader_process: int | None, data: Path) -> str:

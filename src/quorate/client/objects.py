@@ -13,7 +13,7 @@ from functools import partial
 from http import HTTPStatus
 from random import SystemRandom
 from types import MappingProxyType
-from typing import Any, Concatenate, Final, Literal, ParamSpec, Self, TypedDict, TypeVar, Unpack, cast
+from typing import Any, Concatenate, Final, Literal, ParamSpec, Self, TypedDict, TypeVar, Unpack, cast, get_type_hints
 from urllib.parse import urlsplit
 
 import msgspec
@@ -101,6 +101,7 @@ class _Problem(msgspec.Struct):
     detail: str
     error: str = ""
     arguments: list[Any] = []
+    attributes: dict[str, msgspec.Raw] = {}
     now_ms: int = 0
 
 
@@ -285,8 +286,9 @@ class AsyncObjects:
                 was_sent = error.__context__ is None or NOT_SENT not in error.__context__.args
                 may_be_done |= was_sent and not isinstance(error, ConnectionRefusedError)
             else:
+                # An error such as "out of stock" also reveals a state that later session reads must not precede.
+                self._token = max(self._token, int(answer.headers.get("quorate-token", 0)))
                 if answer.status == 200:
-                    self._token = max(self._token, int(answer.headers.get("quorate-token", 0)))
                     self._learn_if_due(node, loop.time())
                     return answer
                 problem = _problem_of(answer)
@@ -462,7 +464,9 @@ def _error_of(problem: _Problem) -> QuorateError:
         return PROBLEMS.get(problem.code, InvalidCommand)(problem.detail)
     for kind in _derived(ObjectError):
         if kind.__name__ == problem.error:
-            return _made_again(kind, problem.arguments)
+            error = _made_again(kind, problem.arguments)
+            _restore_attributes(error, problem.attributes)
+            return error
     return ObjectError(f"{problem.error}: {problem.detail}")
 
 
@@ -473,6 +477,26 @@ def _made_again(kind: type[ObjectError], arguments: Sequence[Any]) -> ObjectErro
             return error
     # Its `__init__` makes these arguments of others, a whole sentence say.  So it is not called again.
     return kind.__new__(kind, *arguments)
+
+
+def _restore_attributes(error: ObjectError, attributes: Mapping[str, msgspec.Raw]) -> None:
+    """Set the attributes that the error had on the server, with their declared types where possible."""
+    hints: dict[str, Any] = {}
+    for declaration in [*(base.__init__ for base in reversed(type(error).__mro__)), type(error)]:  # type: ignore[misc]
+        with contextlib.suppress(NameError, TypeError):
+            hints.update(get_type_hints(declaration))
+    for name, data in attributes.items():
+        if name.startswith("__"):
+            continue
+        value = msgspec.json.decode(data)
+        try:
+            value = msgspec.json.decode(data, type=hints[name], dec_hook=read_other)
+        except (KeyError, TypeError, msgspec.DecodeError):
+            with contextlib.suppress(KeyError, TypeError, ValueError):
+                if msgspec.json.encode(vars(error)[name]) == bytes(data):
+                    continue  # the constructor has rebuilt it, with its original type
+        with contextlib.suppress(AttributeError):  # a read-only property in this version of the class
+            object.__setattr__(error, name, value)
 
 
 def _derived(kind: type[ObjectError]) -> list[type[ObjectError]]:

@@ -3,6 +3,7 @@
     codec          the state of a class and the arguments of a call, as bytes and back
     declarations   from an annotation to its form
     forms          how the values of one declaration are written and read
+    plain          a state as plain values, for migrations
     records        the same for dataclasses, `msgspec.Struct` and typed dicts
 
 For every value that a declaration allows, reading gives an equal value with equal types all the way down, objects that

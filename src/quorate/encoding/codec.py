@@ -10,12 +10,15 @@ import msgspec
 
 from quorate.encoding.declarations import Declarations
 from quorate.encoding.forms import SAME_BYTES, Container, Form, Made, Plain, Unfit, again
+from quorate.encoding.plain import PlainState, shared_positions
 from quorate.encoding.records import Fields
 
 T = TypeVar("T")
 
 PART_ITEMS: Final = 1000
 """So many items of a long dict or list are read again at a time."""
+
+_READ_ERRORS: Final = (TypeError, ValueError, LookupError, AttributeError, RecursionError)
 
 
 def forms_of(hints: Mapping[str, Any], what: str, declarations: Declarations) -> dict[str, Form]:
@@ -79,7 +82,22 @@ class Codec:
 
     def encode(self, values: Mapping[str, Any]) -> bytes:
         """Equal values give equal bytes.  Raises Unfit."""
-        return _pack(self._write(values))
+        return _pack(self._write(values, {}))
+
+    def encode_to_migrate(self, values: Mapping[str, Any]) -> tuple[bytes, list[int]]:
+        """Return the same bytes as `encode`, and the `shared_positions` that `PlainState` needs. Raises Unfit."""
+        seen: dict[int, int] = {}
+        data = _pack(self._write(values, seen))
+        return data, shared_positions([values[name] for name in self._forms], seen) if SAME_BYTES in data else []
+
+    def decode_migrated(self, state: PlainState) -> dict[str, Any]:
+        """Convert the plain fields of a migrated state to the declared types. Raises Unfit."""
+        try:
+            return dict(self._fields.read(state.untyped_fields(), []))
+        except Unfit:
+            raise
+        except _READ_ERRORS as error:
+            raise Unfit(f"{type(error).__name__}: {error}") from error
 
     def decode(self, data: bytes) -> dict[str, Any]:
         """Those that the bytes have: an older declaration may have had fewer.  Raises Unfit."""
@@ -91,13 +109,13 @@ class Codec:
         Each step gives how many bytes have proved right by now.  It raises Unfit where what is read would be written as
         something else.
         """
-        plain = self._write(values)
+        plain = self._write(values, {})
         data = _pack(plain)
         return data, self._read_again(plain, data)
 
-    def _write(self, values: Mapping[str, Any]) -> dict[str, Plain]:
+    def _write(self, values: Mapping[str, Any], seen: dict[int, int]) -> dict[str, Plain]:
         try:
-            return self._fields.write(values, {})
+            return self._fields.write(values, seen)
         except RecursionError as error:
             raise Unfit("it is nested too deeply") from error
 
@@ -136,7 +154,7 @@ def _read(read: Callable[[Plain, Made], T], data: bytes | msgspec.Raw, made: Mad
         return read(msgspec.msgpack.decode(data), made)
     except Unfit:
         raise
-    except (TypeError, ValueError, LookupError, AttributeError, RecursionError) as error:
+    except _READ_ERRORS as error:
         raise Unfit(f"{type(error).__name__}: {error}") from error
 
 

@@ -27,7 +27,7 @@ LEAST_INT: Final = -(1 << 63)
 MOST_INT: Final = (1 << 64) - 1
 """The integers that msgpack has."""
 
-_identity: Final = id
+identity: Final = id
 """Compared within one value only and never written: identities differ from process to process."""
 
 
@@ -60,7 +60,7 @@ def again(value: object, seen: Seen) -> Ext | None:
     if seen is None:
         return None
     new = len(seen)
-    number = seen.setdefault(_identity(value), new)
+    number = seen.setdefault(identity(value), new)
     return None if number == new else mark(SAME, number)
 
 
@@ -68,11 +68,22 @@ def all_new(values: Collection[object], seen: Seen) -> bool:
     """None of them was written before, nor is any there twice; then each has got its number."""
     if seen is None:
         return True
-    numbers = dict(zip(map(_identity, values), count(len(seen)), strict=False))
+    numbers = dict(zip(map(identity, values), count(len(seen)), strict=False))
     if len(numbers) < len(values) or not numbers.keys().isdisjoint(seen):
         return False
     seen.update(numbers)
     return True
+
+
+ITEM_FACTORY: Final = "?"
+"""Prefix of a default factory's name in a migration: if the items have no such class, their first class is used."""
+
+
+class Untyped:
+    """A value from a migration, which converts itself once its form is known (`quorate.encoding.plain`)."""
+
+    def read_as(self, form: Form, made: Made) -> Any:
+        raise NotImplementedError
 
 
 class Form:
@@ -100,13 +111,15 @@ class Form:
         kind = type(value)
         if kind in self.classes:
             return self._write(value, seen)
-        return mark("class", kind.__qualname__, self._form_of(kind)._write(value, seen))
+        return mark("class", kind.__qualname__, self.form_of(kind)._write(value, seen))
 
     def read(self, plain: Plain, made: Made) -> Any:
         if type(plain) is Ext:
-            word, *what = _read_mark(plain)
-            return self._read_marked(word, what, made)
+            word, *what = read_mark(plain)
+            return self.read_marked(word, what, made)
         if not self.reads(plain):
+            if isinstance(plain, Untyped):
+                return plain.read_as(self, made)
             raise self._expected(type(plain))
         return self._read(plain, made)
 
@@ -137,27 +150,27 @@ class Form:
         """Of what `reads` took."""
         raise NotImplementedError
 
-    def _read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
+    def read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
         if word == SAME:
             value = made[what[0]]
             if isinstance(value, self.classes):
                 return value
             raise self._expected(type(value))
         if word == "class":
-            kind = _newest(self.classes, what[0])
+            kind = newest_class(self.classes, what[0])
             if kind is None:
                 raise Unfit(f"Expected `{self}`, got `{what[0]}`, which no class is called that is derived from it")
-            return self._form_of(kind).read(what[1], made)
+            return self.form_of(kind).read(what[1], made)
         raise Unfit(f"Expected `{self}`, got the mark `{word}`")
 
-    def _form_of(self, kind: type) -> Form:
+    def form_of(self, kind: type) -> Form:
         """Of one of the classes, or of one that is derived from them.  Raises Unfit."""
         if kind in self.classes:
             return self
         if kind not in self._derived:
             if not issubclass(kind, self.classes):
                 raise self._expected(kind)
-            if _newest(self.classes, kind.__qualname__) is not kind:
+            if newest_class(self.classes, kind.__qualname__) is not kind:
                 raise Unfit(f"there is another, newer class `{kind.__qualname__}`: they could not be told apart")
             try:
                 found = self._find(kind)
@@ -175,14 +188,14 @@ class Form:
         return self.classes[0].__qualname__
 
 
-def _read_mark(plain: Ext) -> Sequence[Plain]:
+def read_mark(plain: Ext) -> Sequence[Plain]:
     if plain.code != MARK:
         raise Unfit(f"an extension of type {plain.code}: a newer version of Quorate wrote it")
     what: Sequence[Plain] = msgspec.msgpack.decode(plain.data)
     return what
 
 
-def _newest(classes: Sequence[type], name: str) -> type | None:
+def newest_class(classes: Sequence[type], name: str) -> type | None:
     """By name, of these and all that are derived from them; the last where a module was loaded again."""
     found: type | None = None
     for kind in classes:
@@ -230,10 +243,10 @@ class Scalar(Form):
     def _read(self, plain: Plain, made: Made) -> Any:
         return plain
 
-    def _read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
+    def read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
         if word in self.words:
             return int.from_bytes(what[0], "big", signed=True)
-        return super()._read_marked(word, what, made)
+        return super().read_marked(word, what, made)
 
     def __str__(self) -> str:
         # An int is a float to every type checker, and a bool an int.
@@ -286,10 +299,10 @@ class Text(Form):
                 )
         return text
 
-    def _read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
+    def read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
         if word == "fold":
             return self._read(what[0], made).replace(fold=1)
-        return super()._read_marked(word, what, made)
+        return super().read_marked(word, what, made)
 
     def _read(self, plain: Plain, made: Made) -> Any:
         try:
@@ -461,9 +474,9 @@ class Dict(Container):
                 found[key] = item  # noqa: PERF403 - it may be another kind of dict
         return found
 
-    def _read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
+    def read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
         if word not in self.words:
-            return super()._read_marked(word, what, made)
+            return super().read_marked(word, what, made)
         found: dict[Any, Any] = {}
         if word == "Counter":
             found = Counter()
@@ -474,15 +487,17 @@ class Dict(Container):
         made.append(found)
         if word != "pairs":
             plain = what[-1]
-            what = _read_mark(plain)[1:] if type(plain) is Ext else (plain, plain.values())
+            what = read_mark(plain)[1:] if type(plain) is Ext else (plain, plain.values())
         return self._fill(found, what[0], what[1], made)
 
     def _factory(self, name: str | None) -> type | None:
         if name is None:
             return None
         for kind in self._item.classes:
-            if kind.__qualname__ == name:
+            if kind.__qualname__ == name.removeprefix(ITEM_FACTORY):
                 return kind
+        if name.startswith(ITEM_FACTORY):
+            return self._item.classes[0]
         raise Unfit(f"there is no default factory `{name}` for `{self._item}`")
 
 
@@ -523,14 +538,14 @@ class Union(Form):
     def _read(self, plain: Plain, made: Made) -> Any:
         return self._reader(plain)._read(plain, made)
 
-    def _read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
+    def read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
         for member in self._members:
             if word in member.words:
-                return member._read_marked(word, what, made)
-        return super()._read_marked(word, what, made)
+                return member.read_marked(word, what, made)
+        return super().read_marked(word, what, made)
 
-    def _form_of(self, kind: type) -> Form:
-        return self._member_of[kind]._form_of(kind) if kind in self._member_of else super()._form_of(kind)
+    def form_of(self, kind: type) -> Form:
+        return self._member_of[kind].form_of(kind) if kind in self._member_of else super().form_of(kind)
 
     def __str__(self) -> str:
         return " | ".join(map(str, self._members))
@@ -560,5 +575,5 @@ class Limited(Form):
     def _read(self, plain: Plain, made: Made) -> Any:
         return self._form._read(plain, made)
 
-    def _read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
-        return self._form._read_marked(word, what, made)
+    def read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
+        return self._form.read_marked(word, what, made)

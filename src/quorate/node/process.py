@@ -9,6 +9,7 @@ import random
 import signal
 import sys
 import time
+from collections.abc import Iterator
 from functools import partial
 
 from quorate.formats import UnknownFormat
@@ -24,6 +25,7 @@ from quorate.node.node import HostedService, Node
 from quorate.node.repair import DAMAGED, can_be_refilled, start_node
 from quorate.node.roster import RemovedFromCluster
 from quorate.node.tokens import Tokens
+from quorate.objects.messages import ObjectName
 from quorate.services.interface import RestorableStore, Service
 from quorate.storage.disk import Disk
 from quorate.storage.identity import IdentityMismatch
@@ -169,6 +171,24 @@ def create_store(service: str) -> RestorableStore:
     from quorate.services.etcd.store import Store as EtcdStore
 
     return EtcdStore()
+
+
+def stored_objects(disk: Disk) -> tuple[int, Iterator[tuple[ObjectName, bytes]]]:
+    """Return the revision and all objects in the data directory of a stopped node.
+
+    Raises the errors of `recovery.examine`.
+    """
+    from quorate.node.recovery import examine
+    from quorate.services.objects.commands import object_of
+    from quorate.services.objects.store import Store
+
+    loaded = examine(disk, create_store).stores.get(SERVICE_GROUPS["objects"])
+    store = Store() if loaded is None else loaded.store
+    assert isinstance(store, Store)
+    table = store.objects
+    return store.revision, (
+        (object_of(key), row[1]) for key in table.keys(b"", None, len(table)) if (row := table.get(key))
+    )
 
 
 def _make_service(name: str, config: NodeConfig, callers: Tokens | None) -> Service:

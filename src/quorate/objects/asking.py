@@ -57,6 +57,11 @@ def call_request(method: Callable[..., Any], key: str, args: Any, kwargs: Any) -
         raise InvalidCommand(f"{name} of one instance was given: call it as {owner.__name__}.{name}")
     if not isinstance(key, str) or not key:
         raise InvalidCommand(f"{owner.__name__}.{name} is called with the object's key first, as in ('apples', 3)")
+    if name.startswith("_"):
+        try:
+            kind_of(owner).private_method(name)
+        except TypeError as error:
+            raise InvalidCommand(str(error)) from error
     return path_of(kind_of(owner).name, checked_key(owner, key), name), arguments_of(method, key, args, kwargs)
 
 

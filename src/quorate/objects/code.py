@@ -41,8 +41,11 @@ class Code:
             raise TypeError(f"a class and a transaction would both be at /{min(both)}: rename one of them")
         declared = [f"{name} {kind.declared}" for name, kind in sorted(self.kinds.items())]
         digest = hashlib.sha256(source + repr([declared, sorted(self.transactions)]).encode()).hexdigest()
-        schema = describe(title, self.kinds, self.transactions)
-        self.catalogue = Catalogue(digest, tuple(self.kinds), tuple(self.transactions), schema)
+        public = {name: function for name, function in self.transactions.items() if not name.startswith("_")}
+        disabled = tuple((name, operation) for name, kind in self.kinds.items() for operation in sorted(kind.disabled))
+        self.catalogue = Catalogue(
+            digest, tuple(self.kinds), tuple(public), describe(title, self.kinds, public), disabled
+        )
 
     def _add_kind(self, kind: Kind[Any]) -> None:
         other = self.kinds.setdefault(kind.name, kind)

@@ -18,6 +18,7 @@ import msgspec
 from quorate.encoding.codec import Codec
 from quorate.encoding.declarations import hints_of
 from quorate.encoding.forms import Unfit
+from quorate.encoding.plain import PlainState
 from quorate.objects.object import OWNER, RESERVED, Object, name_in_urls, put
 
 O = TypeVar("O", bound=Object)  # noqa: E741
@@ -35,6 +36,20 @@ _KIND: Final = "_quorate_kind"
 
 class Misfit(Exception):
     """State that was written by another version of the class.  Says what to do."""
+
+    def __init__(self, summary: str, detail: str = "") -> None:
+        super().__init__(f"{summary}: {detail}" if detail else summary)
+        self.summary = summary
+        """The part that callers may see. The detail can contain exception text and stored values."""
+
+
+class _Stored(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The stored form of an object."""
+
+    version: int
+    fields: msgspec.Raw
+    shared: list[int] | None = None
+    """See `quorate.encoding.plain.shared_positions`. Omitted if nothing is shared, and by earlier builds."""
 
 
 class Function:
@@ -101,6 +116,7 @@ class Kind(Generic[O]):
         self.made = made
         self.name = name_in_urls(made.__name__)
         self.version = made._quorate_version
+        self.disabled = made._quorate_disabled
         if "__init__" in vars(made):
             raise TypeError(f"{made.__name__} has an `__init__` that would never be called: leave out @dataclass")
         hints = hints_of(made, made.__name__)
@@ -124,7 +140,24 @@ class Kind(Generic[O]):
                     raise TypeError(f"{made.__name__}.{name}: {why}") from error
                 raise TypeError(f"{made.__name__}: the default of a field does not fit it: {error}") from error
         self.methods = {name: Function(method, f"{made.__name__}.{name}") for name, method in _methods_of(made).items()}
-        self._stored = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
+        self._stored = msgspec.msgpack.Decoder(_Stored)
+        self._private: dict[str, Function] = {}
+
+    def private_method(self, name: str) -> Function:
+        """Return a method whose name begins with `_`. Only tasks may call it.
+
+        It is checked on first use, because helper methods need no annotations.
+
+        Raises:
+            TypeError: There is no such method, or it cannot be the target of a task.
+        """
+        if name not in self._private:
+            what, method = f"{self.made.__name__}.{name}", getattr(self.made, name, None)
+            if not name.startswith("_") or not isinstance(method, FunctionType) or not hasattr(method, OWNER):
+                raise TypeError(f"{what} is not a private method")
+            _check_synchronous(method, what)
+            self._private[name] = Function(method, what)
+        return self._private[name]
 
     # --- instances ---------------------------------------------------------------------------
 
@@ -162,40 +195,45 @@ class Kind(Generic[O]):
         if len(values) > len(self.hints) and (undeclared := values.keys() - self.hints.keys()):
             name = min(undeclared)
             raise Unfit(f"`{name}` is not declared, so it would be lost: write `{name}: ...` in the class body")
-        state = self._codec.encode(values)
+        state, shared = self._codec.encode_to_migrate(values)
         if _FLOAT in state:
             _check_numbers(state)
-        data = msgspec.msgpack.encode((self.version, msgspec.Raw(state)))
+        raw = msgspec.Raw(state)
+        data = msgspec.msgpack.encode((self.version, raw, shared) if shared else (self.version, raw))
         if len(data) > MAX_STATE_BYTES:
             raise TooLarge(len(data))
         return data
 
     def read(self, key: str, revision: int, data: bytes) -> O:
         """Raises Misfit."""
-        version, fields = self._stored.decode(data)
+        stored = self._stored.decode(data)
+        version = stored.version
         name = self.made.__name__
         if version > self.version:
             raise Misfit(
                 f"{name} {key} was written by version {version} of the class, and this node has version "
                 f"{self.version}: start it with the newer code"
             )
-        raw = bytes(fields)
-        if version < self.version:
-            state: dict[str, Any] = msgspec.msgpack.decode(raw)
-            try:
-                self.made.upgrade(state, version)
-                raw = msgspec.msgpack.encode(state)
-            except BaseException as error:  # of the user's code, as any method
-                raise Misfit(f"{name}.upgrade() of version {version}: {type(error).__name__}: {error}") from error
         try:
-            return self._made(key, revision, self.filled(self._codec.decode(raw)))
+            raw = bytes(stored.fields)
+            fields = self._codec.decode(raw) if version == self.version else self._upgraded(key, stored)
+            return self._made(key, revision, self.filled(fields))
         except (Unfit, TypeError) as error:
             upgrade = f"upgrade() from version {version}"
             if version == self.version:
                 upgrade = f"write `class {name}(quorate.Object, version={version + 1})`, whose upgrade()"
-            raise Misfit(
-                f"{name} {key} was written with other fields ({error}): {upgrade} has to make them fit"
-            ) from error
+            summary = f"{name} {key} was written with other fields"
+            raise Misfit(summary, f"{error}; {upgrade} has to make them fit") from error
+
+    def _upgraded(self, key: str, stored: _Stored) -> dict[str, Any]:
+        """Run `upgrade()` on the plain fields of an older version. Raises Misfit and Unfit."""
+        summary = f"{self.made.__name__} {key} could not be upgraded from version {stored.version}"
+        try:
+            state = PlainState(bytes(stored.fields), stored.shared)
+            self.made.upgrade(state.fields, stored.version)
+        except BaseException as error:  # user code may raise anything
+            raise Misfit(summary, f"{type(error).__name__}: {error}") from error
+        return self._codec.decode_migrated(state)
 
     # --- JSON --------------------------------------------------------------------------------
 
@@ -359,10 +397,14 @@ def _methods_of(made: type) -> dict[str, Callable[..., Any]]:
             continue
         if isinstance(inspect.getattr_static(made, name), staticmethod):
             continue
-        if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
-            raise TypeError(
-                f"{made.__name__}.{name} must be done when it returns, so no `async` and no `yield`; "
-                "what waits for others is a function with @quorate.transaction"
-            )
+        _check_synchronous(method, f"{made.__name__}.{name}")
         found[name] = method
     return found
+
+
+def _check_synchronous(method: FunctionType, what: str) -> None:
+    if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
+        raise TypeError(
+            f"{what} must be done when it returns, so no `async` and no `yield`; "
+            "what waits for others is a function with @quorate.transaction"
+        )

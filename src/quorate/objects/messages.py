@@ -220,6 +220,8 @@ class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="cat
     transactions: tuple[str, ...]
     schema: bytes
     """OpenAPI 3.1, as JSON."""
+    disabled: tuple[tuple[str, str], ...] = ()
+    """The (class, operation) pairs that callers may not use. The operations are "read", "list" and "delete"."""
 
 
 ToWorker: TypeAlias = Calls | Run | State | Stop | Send

@@ -63,6 +63,10 @@ class Object:
             @classmethod
             def upgrade(cls, state: dict[str, Any], version: int) -> None:
                 state["items"] = state.pop("count")
+
+    By default, any caller can read, list and delete objects without calling a method. The class arguments
+    `allow_read=False`, `allow_list=False` and `allow_delete=False` disable that, and subclasses inherit them.
+    A method whose name begins with `_` cannot be called by clients, but can be scheduled with `later`.
     """
 
     __slots__ = ("__dict__", "__weakref__", "_asked", "_key", "_revision")
@@ -71,8 +75,18 @@ class Object:
     _revision: int | PendingRevision
     _asked: list[Asked]
     _quorate_version: ClassVar[int] = 1
+    _quorate_disabled: ClassVar[frozenset[str]] = frozenset()
+    """Which of "read", "list" and "delete" callers may not use."""
 
-    def __init_subclass__(cls, *, version: int = 1, **settings: Any) -> None:
+    def __init_subclass__(
+        cls,
+        *,
+        version: int = 1,
+        allow_read: bool | None = None,
+        allow_list: bool | None = None,
+        allow_delete: bool | None = None,
+        **settings: Any,
+    ) -> None:
         super().__init_subclass__(**settings)
         if not isinstance(version, int) or version < 1:
             raise TypeError(f"{cls.__name__}: version={version!r} must be a whole number from 1")
@@ -80,10 +94,13 @@ class Object:
             if name in vars(cls):
                 raise TypeError(f"{cls.__name__}.{name} would never be called: give the fields their defaults instead")
         cls._quorate_version = version
+        cls._quorate_disabled = _disabled(cls, {"read": allow_read, "list": allow_list, "delete": allow_delete})
         for name in dir(cls):
             method = inspect.getattr_static(cls, name)
-            if name.startswith("_") or name in RESERVED or not isinstance(method, FunctionType):
+            if name.startswith("__") or name in RESERVED or not isinstance(method, FunctionType):
                 continue
+            if name.startswith("_") and name != method.__name__:
+                continue  # a mangled name or an alias: a task could not find the method by its `__name__`
             # An inherited one is copied, so that `Stock.take` knows that it is Stock's.
             if name not in vars(cls) or hasattr(method, OWNER):
                 method = _copy(method)
@@ -125,11 +142,35 @@ class Object:
 
     @classmethod
     def upgrade(cls, state: dict[str, Any], version: int) -> None:
-        """Make the state of an older version one of this version.  Fields are as in JSON."""
+        """Migrate the fields of an older version of the class by changing `state` in place.
+
+        Args:
+            state: The stored fields as plain values, as in JSON. Dataclasses and all kinds of dict are dicts, tuples
+                are lists, and dates, decimals and UUIDs are strings. Bytes and the keys of dicts are not converted
+                to strings. New values may be plain or have the declared types.
+            version: The version of the class that wrote the object.
+        """
 
     def __repr__(self) -> str:
         fields = "".join(f", {name}={value!r}" for name, value in vars(self).items())
         return f"{type(self).__name__}({self._key!r}{fields})"
+
+
+def _disabled(cls: type[Object], allowed: dict[str, bool | None]) -> frozenset[str]:
+    """Return the operations that a class or its bases disable. Raises TypeError for invalid class arguments."""
+    disabled = {name for base in cls.__bases__ if issubclass(base, Object) for name in base._quorate_disabled}
+    for name, is_allowed in allowed.items():
+        if is_allowed is True:
+            disabled.discard(name)
+        elif is_allowed is False:
+            disabled.add(name)
+        elif is_allowed is not None:
+            raise TypeError(f"{cls.__name__}: allow_{name}={is_allowed!r} must be True or False")
+    if "read" in disabled:
+        if allowed["list"]:
+            raise TypeError(f"{cls.__name__}: a list shows all fields, so allow_list=True needs allow_read=True")
+        disabled.add("list")
+    return frozenset(disabled)
 
 
 def put(target: Object, key: str, revision: int) -> None:

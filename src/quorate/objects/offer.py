@@ -65,7 +65,7 @@ def offer_of(code: Code) -> Offer:
         classes[name] = Shape(
             kind.made.__name__, kind.version, types, tuple(with_default), "upgrade" in _own_names(kind.made)
         )
-    return Offer(code.catalogue.digest, classes, tuple(code.transactions), next(_examples(code), None))
+    return Offer(code.catalogue.digest, classes, code.catalogue.transactions, next(_examples(code), None))
 
 
 def _own_names(made: type) -> set[str]:
@@ -108,30 +108,46 @@ def _examples(code: Code) -> Iterator[tuple[str, str]]:
                 yield path_of(name, "first", method), json.dumps(arguments)
 
 
-def changes(before: Offer, now: Offer) -> Iterator[str]:
-    """Why objects that were written before would not fit now, and what to do: a paragraph for each class."""
+def changes(before: Offer, now: Offer) -> Iterator[tuple[str, str]]:
+    """Yield each class whose earlier objects may not fit now, with a paragraph that says why and what to do."""
     for kind, shape in now.classes.items():
         was = before.classes.get(kind)
         if was is None or (shape.version > was.version and shape.has_upgrade):
             continue
         if shape.version < was.version:
             yield (
-                f"\n  {shape.name} has version {shape.version} here, and had {was.version} already: newer code has "
-                "written its objects. Serve that code."
+                kind,
+                (
+                    f"\n  {shape.name} has version {shape.version} here, and had {was.version} already: newer code has "
+                    "written its objects. Serve that code."
+                ),
             )
         elif differences := [*_differences(was, shape)]:
-            yield "\n".join(
-                [
-                    f"\n  The fields of {shape.name} have changed, and "
-                    + ("it has no upgrade():" if shape.version > was.version else "its version has not:"),
-                    *(f"    {difference}" for difference in differences),
-                    "  Say how older objects become new ones:",
-                    f"    class {shape.name}(quorate.Object, version={max(shape.version, was.version + 1)}):",
-                    "        @classmethod",
-                    "        def upgrade(cls, state: dict[str, object], version: int) -> None:",
-                    f"            ...                        # change `state`, the fields of version {was.version}\n",
-                ]
+            yield (
+                kind,
+                "\n".join(
+                    [
+                        f"\n  The fields of {shape.name} have changed, and "
+                        + ("it has no upgrade():" if shape.version > was.version else "its version has not:"),
+                        *(f"    {difference}" for difference in differences),
+                        "  Say how older objects become new ones:",
+                        f"    class {shape.name}(quorate.Object, version={max(shape.version, was.version + 1)}):",
+                        "        @classmethod",
+                        "        def upgrade(cls, state: dict[str, object], version: int) -> None:",
+                        f"            ...  # change `state`, the fields of version {was.version}\n",
+                    ]
+                ),
             )
+
+
+def changes_types(before: Shape, now: Shape) -> bool:
+    """Return whether a field or an enum member has another type or value within the same version.
+
+    Stored objects could then decode to other values. A rollback never does this, because the release was checked too.
+    """
+    return before.version == now.version and any(
+        now.fields.get(name, was) != was for name, was in before.fields.items()
+    )
 
 
 def _differences(before: Shape, now: Shape) -> Iterator[str]:

@@ -56,12 +56,16 @@ def describe(title: str, kinds: Mapping[str, Kind[Any]], transactions: Mapping[s
     paths: dict[str, Any] = {}
     for name, kind in kinds.items():
         tag = kind.made.__name__
-        paths[f"/{name}"] = {"get": {**_operation(tag, f"List {tag}", schemas.of(Page)), "parameters": pages}}
-        paths[f"/{name}/{{key}}"] = {
-            "parameters": [key],
-            "get": _operation(tag, "Read", schemas.of(states[name])),
-            "delete": _operation(tag, "Delete", {"type": "boolean", "description": "Whether there was such an object"}),
-        }
+        if "list" not in kind.disabled:
+            paths[f"/{name}"] = {"get": {**_operation(tag, f"List {tag}", schemas.of(Page)), "parameters": pages}}
+        operations = {}
+        if "read" not in kind.disabled:
+            operations["get"] = _operation(tag, "Read", schemas.of(states[name]))
+        if "delete" not in kind.disabled:
+            existed = {"type": "boolean", "description": "Whether there was such an object"}
+            operations["delete"] = _operation(tag, "Delete", existed)
+        if operations:
+            paths[f"/{name}/{{key}}"] = {"parameters": [key], **operations}
         for method, its in kind.methods.items():
             paths[f"/{name}/{{key}}/{method}"] = {
                 "parameters": [key],

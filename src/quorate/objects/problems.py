@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
-import traceback
 from pathlib import Path
+from types import MemberDescriptorType
 from typing import Any, Final
 
 import msgspec
@@ -13,6 +14,11 @@ from quorate.encoding.forms import Unfit
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.kinds import Function, Misfit, TooLarge
 from quorate.objects.messages import UNKNOWN, Problem
+
+_log = logging.getLogger(__name__)
+
+_NO_JSON: Final = (TypeError, ValueError, OverflowError, RecursionError)
+SEE_LOG: Final = "see the node's log"
 
 _LIBRARIES: Final = (str(Path(os.__file__).parent), str(Path(__file__).parents[1]))
 """Python's, and ours: an author looks for the line of their own that led there."""
@@ -24,7 +30,11 @@ def is_own(file: str) -> bool:
 
 
 def problem_of(error: BaseException, what: str) -> Problem:
-    """`what` raised it, as `Stock.take`."""
+    """Return the response for an exception that `what`, such as `Stock.take`, raised.
+
+    Only an ObjectError is meant for callers. The text and the traceback of any other exception may contain secrets, so
+    they belong in the log only.
+    """
     name = type(error).__name__
     if isinstance(error, ObjectError):
         codes = {ObjectNotFound: "not_found", ObjectExists: "exists"}
@@ -32,14 +42,12 @@ def problem_of(error: BaseException, what: str) -> Problem:
     if isinstance(error, TooLarge):
         return Problem("too_large", name, f"{what}: {error}")
     if isinstance(error, Misfit):
-        return Problem("failed", name, str(error))
+        return Problem("failed", name, f"{error.summary}; {SEE_LOG}")
     if isinstance(error, Unfit):
-        return Problem("failed", name, f"{what} left a state that its declaration does not allow: {error}")
+        return Problem("failed", name, f"{what} left a state that its declaration does not allow; {SEE_LOG}")
     if isinstance(error, MemoryError):
         return Problem("failed", name, f"{what} wanted more memory than objects.memory_bytes allows")
-    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if is_own(frame.filename)]
-    place = f" ({frames[-1].filename.rpartition('/')[2]}:{frames[-1].lineno})" if frames else ""
-    return Problem("failed", name, f"{what} raised {name}: {_text_of(error)}{place}")
+    return Problem("failed", name, f"{what} raised {name}; {SEE_LOG}")
 
 
 def invalid(error: Exception, what: str, function: Function) -> Problem:
@@ -63,7 +71,25 @@ def _text_of(said: object) -> str:
 def _details_of(error: ObjectError) -> bytes:
     own = "" if type(error) is ObjectError else vars(type(error)).get("__doc__") or ""
     doc = own.strip().partition("\n")[0]
+    details: dict[str, Any] = {"title": doc} if doc else {}
     try:
-        return msgspec.json.encode({**({"title": doc} if doc else {}), "arguments": error.args})
-    except (TypeError, ValueError, RecursionError):
-        return msgspec.json.encode({"title": doc, "arguments": [_text_of(argument) for argument in error.args]})
+        details["arguments"] = msgspec.Raw(msgspec.json.encode(error.args))
+    except _NO_JSON:
+        details["arguments"] = [_text_of(argument) for argument in error.args]
+    if attributes := _attributes_of(error):
+        details["attributes"] = attributes
+    return msgspec.json.encode(details)
+
+
+def _attributes_of(error: ObjectError) -> dict[str, msgspec.Raw]:
+    """Return the instance attributes that have a JSON form, including those in `__slots__`."""
+    members = [(name, member) for base in type(error).__mro__ for name, member in vars(base).items()]
+    slots = [name for name, member in members if isinstance(member, MemberDescriptorType)]
+    attributes = {}
+    for name in [*vars(error), *slots]:
+        if not name.startswith("__") and hasattr(error, name):
+            try:
+                attributes[_text_of(name)] = msgspec.Raw(msgspec.json.encode(getattr(error, name)))
+            except _NO_JSON as why:
+                _log.warning("%s.%s is not sent to the caller: %s", type(error).__name__, name, why)
+    return attributes

@@ -39,7 +39,7 @@ from quorate.objects.messages import (
     ToWorker,
 )
 from quorate.objects.object import Object, PendingRevision, RevisionNotAssigned, asked_by
-from quorate.objects.problems import invalid, problem_of, unknown
+from quorate.objects.problems import SEE_LOG, invalid, problem_of, unknown
 from quorate.objects.transaction import Transaction
 
 _log = logging.getLogger(__name__)
@@ -143,6 +143,7 @@ class Runner:
                 return CallsDone(calls.work, (), needs_state=True)
             results = self._run_batch(kind, calls, held)
         except (Misfit, ObjectError, TooLarge, Unfit) as error:
+            self._show(error, f"loading {kind.made.__name__} {calls.target.key!r}")
             return _refused(calls, problem_of(error, kind.made.__name__))
         held.cache_tag = self._last_cache_tag = self._last_cache_tag + 1
         self._keep(calls.target, held)
@@ -203,12 +204,16 @@ class Runner:
             try:
                 return Called(kind.as_json(held.now))
             except (TypeError, ValueError, RecursionError) as error:
-                why = f"{kind.made.__name__} {target.key} has no JSON form: {error}"
+                self._show(error, f"reading {kind.made.__name__} {target.key!r}")
+                why = f"{kind.made.__name__} {target.key} has no JSON form; {SEE_LOG}"
                 return Called(problem=Problem("failed", type(error).__name__, why))
         what = f"{kind.made.__name__}.{call.method}"
         method = kind.methods.get(call.method)
         if method is None:
-            return Called(problem=unknown(f"{kind.made.__name__} has no method {call.method}", kind.methods))
+            try:
+                method = kind.private_method(call.method)  # from a task: the frontend refuses these names
+            except TypeError:
+                return Called(problem=unknown(f"{kind.made.__name__} has no method {call.method}", kind.methods))
         try:
             args, kwargs = method.read(call.arguments)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

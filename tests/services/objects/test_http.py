@@ -141,8 +141,8 @@ def caller(server: quorate.Server) -> Caller:
         ("POST", "/jar/a/put", '{"count":1}', {"host": "evil.example"}, 421, "this node listens on this machine only"),
         ("POST", "/jar/a/put", '{"count":1}', {"idempotency_key": "7" * 256}, 400, "1 to 255 printable ASCII"),
         ("POST", "/jar/a/put", '{"count":1}', {"quorate_timeout": "-1"}, 400, "quorate-timeout: -1: must be seconds"),
-        ("POST", "/jar/a/smash", "{}", {}, 500, "Jar.smash raised RuntimeError: in a thousand pieces (test_http.py:"),
-        ("POST", "/jar/a/fill", "{}", {}, 500, "`note` is not declared, so it would be lost"),
+        ("POST", "/jar/a/smash", "{}", {}, 500, "Jar.smash raised RuntimeError; see the node's log"),
+        ("POST", "/jar/a/fill", "{}", {}, 500, "left a state that its declaration does not allow"),
         ("POST", "/jar/a/swell", "{}", {}, 413, "Jar.swell: the state would have"),
         ("PUT", "/jar/a", "{}", {}, 405, "PUT: there are GET, POST and DELETE"),
         ("GET", "/jar/a/put", None, {}, 404, "nothing is at /jar/a/put: a method is called with POST"),
@@ -260,7 +260,7 @@ def test_python_gets_its_own_types_and_errors(client: quorate.Objects) -> None:
     assert looked.cookies == 2
     assert looked.revision == next(each.revision for each in client.list(Jar) if each.key == "other") > 0
     assert client.get(Jar, "untouched").revision == 0
-    with pytest.raises(quorate.CallFailed, match="in a thousand pieces"):
+    with pytest.raises(quorate.CallFailed, match=r"Jar\.smash raised RuntimeError"):
         client.call(Jar.smash, "other")
     with pytest.raises(quorate.InvalidCommand, match=r"Jar.put: missing a required argument: 'count'"):
         client.call(Jar.put, "other")  # type: ignore[call-arg]

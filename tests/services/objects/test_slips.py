@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 import http.client
 import json
+import re
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -139,7 +140,7 @@ def test_an_object_that_was_deleted_and_looked_at_is_gone(hotel: quorate.Objects
 @pytest.mark.parametrize(
     ("ask", "told"),
     [
-        (lambda hotel: hotel.run(find, 7), r"the key of a Room is text: '7', not 7 \(test_slips.py:"),
+        (lambda hotel: hotel.run(find, 7), r"the key of a Room is text: '7', not 7"),
         (lambda hotel: hotel.run(find, ""), "the key of a Room has from 1 to 1024 bytes"),
         (lambda hotel: hotel.get(Room, 7), "the key of a Room is text: '7', not 7"),
         (lambda hotel: hotel.call(Room.draw, "k" * (MAX_KEY_BYTES + 1), 1), "has from 1 to 1024 bytes, not 1025"),
@@ -154,10 +155,11 @@ def test_an_object_that_was_deleted_and_looked_at_is_gone(hotel: quorate.Objects
     ],
 )
 def test_a_slip_is_told_and_changes_nothing(
-    hotel: quorate.Objects, ask: Callable[[quorate.Objects], object], told: str
+    hotel: quorate.Objects, ask: Callable[[quorate.Objects], object], told: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with pytest.raises((quorate.CallFailed, quorate.InvalidCommand), match=told):
+    with pytest.raises((quorate.CallFailed, quorate.InvalidCommand)) as caught:
         ask(hotel)
+    assert re.search(told, caplog.text if caught.type is quorate.CallFailed else str(caught.value))
     assert hotel.get(Room, "a").revision == 0
 
 
@@ -330,7 +332,7 @@ def test_fields_of_dataclasses_change_too(before: Any, now: Any, told: str) -> N
     was = offer(before)
     if before is None:
         was.classes["shelf"].fields.pop("notes")
-    found = "".join(changes(was, offer(now)))
+    found = "".join(text for _, text in changes(was, offer(now)))
     assert told in found
     assert bool(found) == bool(told)
 

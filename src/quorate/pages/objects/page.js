@@ -116,18 +116,27 @@ function objectTable(section, kind) {
 $("title").textContent = document.title = api.info.title;
 $("node").textContent = location.host;
 const loads = [];
+const sections = new Map();
 const refresh = () => Promise.all(loads.map((load) => load()));
+
+// A class that disables listing has no list operation, so its first method creates the section.
+function sectionOf(kind, operation) {
+  if (sections.has(kind)) return sections.get(kind);
+  const tag = operation.tags[0];
+  const section = make("section", { id: kind }, make("h2", { textContent: tag }));
+  const doc = api.components.schemas[tag]?.description;
+  if (doc) section.append(make("p", { textContent: doc }));
+  $("classes").append(section);
+  sections.set(kind, section);
+  return section;
+}
+
 for (const [path, operations] of Object.entries(api.paths)) {
   const parts = path.split("/").slice(1);
   if (operations.get && parts.length === 1) {
-    const tag = operations.get.tags[0];
-    const section = make("section", { id: parts[0] }, make("h2", { textContent: tag }));
-    const doc = api.components.schemas[tag]?.description;
-    if (doc) section.append(make("p", { textContent: doc }));
-    loads.push(objectTable(section, parts[0]));
-    $("classes").append(section);
+    loads.push(objectTable(sectionOf(parts[0], operations.get), parts[0]));
   } else if (operations.post && parts.length === 3) {
-    $(parts[0]).append(callForm(parts[2], operations.post, path, refresh));
+    sectionOf(parts[0], operations.post).append(callForm(parts[2], operations.post, path, refresh));
   } else if (operations.post) {
     if (!$("-transactions")) {
       $("classes").append(make("section", { id: "-transactions" }, make("h2", { textContent: "Transactions" })));

@@ -72,6 +72,7 @@ STATUS: Final[Mapping[str, HTTPStatus]] = MappingProxyType(
         "unavailable": HTTPStatus.SERVICE_UNAVAILABLE,
         "unknown": HTTPStatus.GATEWAY_TIMEOUT,
         "unauthorized": HTTPStatus.UNAUTHORIZED,
+        "forbidden": HTTPStatus.FORBIDDEN,
         "unsupported": HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
         "misdirected": HTTPStatus.MISDIRECTED_REQUEST,
         "method_not_allowed": HTTPStatus.METHOD_NOT_ALLOWED,
@@ -255,9 +256,11 @@ class HttpFront:
         freshness = _freshness(request)
         if len(parts) == 2:
             target = self._target(parts)
+            self._check_allowed(target.kind, "read")
             return self._ask(target, _LOOK, False, freshness, _timeout_s(request))
         if len(parts) == 1:
             self._target([*parts, "-"])
+            self._check_allowed(parts[0], "list")
             return self._list(parts[0], dict(parse_qsl(request.query)), freshness, _timeout_s(request))
         raise _Refused("not_found", f"nothing is at {request.path}: a method is called with POST")
 
@@ -265,6 +268,10 @@ class HttpFront:
         parts = _parts(request.path)
         if len(parts) == 3 and parts[2]:
             target = self._target(parts)
+            if parts[2][0] == "_":
+                raise _Refused(
+                    "not_found", f"{parts[0]} has no public method {parts[2]}: only tasks can call private ones"
+                )
             call = Call(parts[2], request.body or b"{}", manner.key)
             return self._ask(target, call, manner.again, None, manner.timeout_s)
         if len(parts) == 1:
@@ -296,6 +303,7 @@ class HttpFront:
         if len(parts) != 2:
             raise _Refused("not_found", f"DELETE {request.path}: expected /CLASS/KEY")
         target, manner = self._target(parts), _Manner(request)
+        self._check_allowed(target.kind, "delete")
         return _told(self._engine.delete(target, request=manner.key, again=manner.again, deadline_s=manner.timeout_s))
 
     async def _list(self, kind: str, query: dict[str, str], freshness: Freshness, timeout_s: float) -> Answer:
@@ -320,7 +328,7 @@ class HttpFront:
             )
         for state in states:
             if state.problem is not None and state.problem.code != "not_found":
-                return problem_answer(state.problem)  # rather than a list in which one is missing
+                return _answer_of(state)  # rather than a list in which one is missing
         objects = [
             {"key": key, "revision": state.revision, "state": msgspec.Raw(state.answer)}
             for key, state in zip(page.keys, states, strict=True)
@@ -340,6 +348,13 @@ class HttpFront:
         if catalogue is None:
             raise _Refused("unavailable", "this node is still loading its classes, or cannot: its log says why")
         return catalogue
+
+    def _check_allowed(self, kind: str, operation: str) -> None:
+        """Raise _Refused if the class disables this generic operation."""
+        if (kind, operation) in self._catalogue().disabled:
+            raise _Refused(
+                "forbidden", f"the class {kind} does not allow callers to {operation} objects: use its methods"
+            )
 
     def _target(self, parts: list[str]) -> ObjectName:
         """Raises _Refused."""
@@ -441,7 +456,9 @@ def _no_id(error: ValueError) -> Answer:
 
 
 def _answer_of(outcome: Outcome) -> Answer:
-    return _answer(outcome.answer, outcome) if outcome.problem is None else problem_answer(outcome.problem)
+    return (
+        _answer(outcome.answer, outcome) if outcome.problem is None else problem_answer(outcome.problem, outcome.token)
+    )
 
 
 def _answer(body: bytes, outcome: Outcome) -> Answer:
@@ -460,8 +477,8 @@ def _headers_of(token: int, level: Level, age_ms: int | None, revision: int) -> 
     )
 
 
-def problem_answer(problem: Problem) -> Answer:
-    """RFC 9457."""
+def problem_answer(problem: Problem, token: int = 0) -> Answer:
+    """Return an RFC 9457 error response. An error that is based on stored state has that state's session token."""
     status = STATUS.get(problem.code, HTTPStatus.INTERNAL_SERVER_ERROR)
     document = {
         "type": f"urn:quorate:problem:{problem.code}",
@@ -472,5 +489,7 @@ def problem_answer(problem: Problem) -> Answer:
         "error": problem.name,
         **msgspec.json.decode(problem.details),
     }
-    headers = (("www-authenticate", "Bearer"),) if status is HTTPStatus.UNAUTHORIZED else ()
+    headers: tuple[tuple[str, str], ...] = (("quorate-token", str(token)),) if token else ()
+    if status is HTTPStatus.UNAUTHORIZED:
+        headers += (("www-authenticate", "Bearer"),)
     return Answer(status, "application/problem+json", msgspec.json.encode(document) + b"\n", headers)

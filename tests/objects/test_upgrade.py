@@ -1,0 +1,155 @@
+"""`Object.upgrade` receives plain values, and the values that it keeps do not change."""
+
+from __future__ import annotations
+
+import copy
+import enum
+import types
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+import msgspec
+import pytest
+
+import quorate
+from quorate.objects.kinds import Kind, Misfit, kind_of
+
+
+@dataclass
+class Animal:
+    names: list[str]
+
+
+@dataclass
+class Dog(Animal):
+    pass
+
+
+@dataclass(frozen=True)
+class Point:
+    x: int
+
+
+class Pair(NamedTuple):
+    left: list[int]
+    right: int
+
+
+class Row(msgspec.Struct, array_like=True, tag="row"):
+    cells: list[int]
+
+
+class Color(enum.Enum):
+    RED = "red"
+
+
+def make_kind(hints: dict[str, Any], upgrade: Callable[[dict[str, Any]], object] | None = None) -> Kind[Any]:
+    body: dict[str, Any] = {"__annotations__": hints}
+    if upgrade is not None:
+        body["upgrade"] = classmethod(lambda cls, state, version: upgrade(state))
+    version = {"version": 1 if upgrade is None else 2}
+    return kind_of(types.new_class("Thing", (quorate.Object,), version, lambda names: names.update(body)))
+
+
+def stored(hints: dict[str, Any], **fields: Any) -> bytes:
+    kind = make_kind(hints)
+    return kind.write(kind.create("a", fields))
+
+
+DOG, NUMBERS = Dog(["rex"]), [1]
+CASES = [
+    (int, 20 * 10**18, 20 * 10**18),
+    (dict[int, int], {2**70: -(2**70), 1: 2}, {2**70: -(2**70), 1: 2}),
+    (dict[str, int], Counter("aab"), {"a": 2, "b": 1}),
+    (Counter[str], Counter("a"), {"a": 1}),
+    (dict[str, int] | None, OrderedDict(a=1), {"a": 1}),
+    (dict[str, list[int]], defaultdict(list, a=NUMBERS, b=NUMBERS), {"a": [1], "b": [1]}),
+    (datetime, datetime(2026, 1, 2, tzinfo=UTC, fold=1), "2026-01-02T00:00:00Z"),
+    (list[str | date | Decimal], ["1", Decimal(1), date(2026, 1, 2)], ["1", "1", "2026-01-02"]),
+    (dict[str | date, int], {date(2026, 1, 2): 1}, {"2026-01-02": 1}),
+    (str | Color, Color.RED, "red"),
+    (bytes, b"\xff", b"\xff"),
+    (list[int] | tuple[int, ...], (1,), [1]),
+    (list[Animal], [Animal([]), DOG, DOG], [{"names": []}, {"names": ["rex"]}, {"names": ["rex"]}]),
+    (
+        tuple[Point, Pair, Row, list[int], list[int]],
+        (Point(1), Pair([2], 3), Row([4]), NUMBERS, NUMBERS),
+        [{"x": 1}, [[2], 3], ["row", [4]], [1], [1]],
+    ),
+]
+
+
+@pytest.mark.parametrize(("hint", "value", "plain"), CASES, ids=[str(case[0]) for case in CASES])
+def test_value_is_plain_and_survives_a_rename(hint: Any, value: Any, plain: Any) -> None:
+    def upgrade(state: dict[str, Any]) -> None:
+        del state["dropped"]
+        assert repr(state["old"]) == repr(plain)
+        state["new"] = state.pop("old")
+
+    data = stored({"dropped": list[tuple[int]], "old": hint}, dropped=[(0,)], old=value)
+    kind = make_kind({"new": hint}, upgrade)
+    upgraded = kind.read("a", 1, data)
+    assert repr(upgraded.new) == repr(value)
+    assert kind.write(upgraded) == kind.write(kind.create("a", {"new": value})), "classes and sharing are the same"
+
+
+def test_changing_one_copy_of_a_shared_list_leaves_the_other() -> None:
+    hints = {"items": list[int], "ordered": list[int]}
+    data = stored(hints, items=NUMBERS, ordered=NUMBERS)
+    upgraded = make_kind(hints, lambda state: state["items"].append(2)).read("a", 1, data)
+    assert (upgraded.items, upgraded.ordered) == ([1, 2], [1])
+
+
+@pytest.mark.parametrize(
+    ("hint", "new", "expected"),
+    [
+        (int, 2**80, 2**80),
+        (Counter[str], {"a": 1}, Counter("a")),
+        (defaultdict[str, list[int]], {"a": [1]}, defaultdict(list, a=[1])),
+        (dict[str, Decimal], Counter("a"), None),
+        (Decimal, Decimal("0.10"), Decimal("0.10")),
+        (str, Decimal("0.10"), "0.10"),
+        (list[Animal], [DOG, {"names": []}], [DOG, Animal([])]),
+        (tuple[Color, Color], ("red", Color.RED), (Color.RED, Color.RED)),
+    ],
+)
+def test_new_values_may_be_plain_or_typed(hint: Any, new: Any, expected: Any) -> None:
+    kind = make_kind({"field": hint}, lambda state: state.update(field=copy.deepcopy(new)))
+    if expected is None:
+        with pytest.raises(Misfit, match="Expected `Decimal`, got `int`"):
+            kind.read("a", 1, stored({}))
+    else:
+        assert repr(kind.read("a", 1, stored({})).field) == repr(expected)
+
+
+@dataclass
+class Kennel:
+    pets: list[Animal]
+
+
+def test_value_keeps_its_class_inside_a_new_dataclass() -> None:
+    kind = make_kind({"kennel": Kennel}, lambda state: state.update(kennel=Kennel(state.pop("pets"))))
+    assert kind.read("a", 1, stored({"pets": list[Animal]}, pets=[DOG])).kennel == Kennel([DOG])
+
+
+def test_class_of_a_value_is_dropped_when_the_new_type_has_no_use_for_it() -> None:
+    data = stored({"point": dict[str, int], "pet": Animal}, point=Counter(x=1), pet=DOG)
+    upgraded = make_kind({"point": Point, "pet": dict[str, list[str]]}, lambda state: None).read("a", 1, data)
+    assert (upgraded.point, upgraded.pet) == (Point(1), {"names": ["rex"]})
+
+
+def test_shared_value_from_an_earlier_build_is_never_guessed() -> None:
+    def without_positions(hints: dict[str, Any], **fields: Any) -> bytes:
+        return msgspec.msgpack.encode(msgspec.msgpack.decode(stored(hints, **fields))[:2])
+
+    hints = dict.fromkeys("abc", list[int])
+    kind = make_kind(hints, lambda state: None)
+    assert kind.read("a", 1, without_positions(hints, a=[], b=NUMBERS, c=NUMBERS)).c == [1]
+    ambiguous = without_positions(hints, a=NUMBERS, b=[], c=NUMBERS)
+    assert make_kind(hints).read("a", 1, ambiguous).c == [1]
+    with pytest.raises(Misfit, match="change the object once with the previous version"):
+        kind.read("a", 1, ambiguous)
