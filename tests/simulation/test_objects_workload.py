@@ -6,6 +6,7 @@ import pytest
 
 from quorate.simulation.run import Options, run_seed
 from quorate.simulation.workload_objects.arena import Arena, Request
+from quorate.simulation.workload_objects.journals import JournalHistory
 
 
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
@@ -13,6 +14,7 @@ def test_objects_keep_their_promises_under_all_faults(protocol: str) -> None:
     outcome = run_seed(3, Options(service="objects", protocol=protocol, duration_s=5.0))
     assert outcome.violation is None
     assert all(outcome.coverage[name] for name in ("calls answered", "transactions answered", "strong reads"))
+    assert all(outcome.coverage[name] for name in ("journal writes", "journal revisions", "journal timers fired"))
 
 
 def touch(name: str, version: int | None, *, key: str = "a", began_s: float = 0, ended_s: float | None = 9) -> Request:
@@ -62,3 +64,22 @@ def test_a_task_that_is_still_to_come_is_missing() -> None:
     arena.requests = [asking("1", "later"), Request("never done", 0, then="nor this")]
     assert arena.missing({"a": ["1"], "b": []}) == ["later"]
     assert arena.missing({"a": ["1"], "b": ["later"]}) == []
+
+
+@pytest.mark.parametrize(
+    ("reads", "log", "checks"),
+    [
+        ([(["start 1 7"], 3), (["start 1 7", "fire 1 7"], 9)], ["start 1 7", "fire 1 7"], []),
+        ([(["append 1 7"], 3)], ["append 1 8"], ["stored state"]),
+        ([(["append 1 7"], 3)], [], ["stored state"]),
+        ([(["append 1 7"], 3), (["append 1 7"], 4)], ["append 1 7"], ["revisions"]),
+        ([(["append 1 7"], 0)], ["append 1 7"], ["revisions"]),
+        ([], ["start 1 7", "cancel 2 7", "fire 1 7"], ["cancelled tasks"]),
+        ([], ["start 1 7", "start 2 7", "fire 1 7"], ["cancelled tasks"]),
+    ],
+)
+def test_journal_checks(reads: list[tuple[list[str], int]], log: list[str], checks: list[str]) -> None:
+    history = JournalHistory()
+    for entries, revision in reads:
+        history.record_read("a", entries, revision)
+    assert [check for check, _ in history.violations("a", log)] == checks

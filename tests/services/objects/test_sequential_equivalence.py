@@ -156,12 +156,14 @@ def has_sequential_order(results: Sequence[Result], final: dict[str, tuple[Seen,
 # --- the real execution ------------------------------------------------------------------------
 
 
-async def send_random_request(door: ObjectsDoor, random: Random, id: str, keys: Sequence[str]) -> Result:
-    def draw_step(key: str, actions: Sequence[Action]) -> Step:
-        return Step(id, key, random.choice(actions), random.random() < 0.4, random.choice("aab"))
+async def send_random_request(door: ObjectsDoor, random: Random, id: str, keys: Sequence[str], mixed: bool) -> Result:
+    """Send one request.  Unless `mixed`, it is a call that reads no revision, so that batches stay long."""
 
-    await asyncio.sleep(random.uniform(0, 0.06))
-    chance = random.random()
+    def draw_step(key: str, actions: Sequence[Action]) -> Step:
+        return Step(id, key, random.choice(actions), mixed and random.random() < 0.4, random.choice("aaab"))
+
+    await asyncio.sleep(random.uniform(0, 0.03))
+    chance = random.random() if mixed else 1.0
     if chance < 0.05:
         step = draw_step(keys[0], ["delete"])
         return ((step, (await door.delete(ObjectName("log", step.key))).answer == b"true"),)
@@ -196,14 +198,18 @@ def test_concurrent_requests_are_equivalent_to_a_sequential_order(seed: int) -> 
     assert group is not None and isinstance(group.store, Store)
     door, store = cluster.door(cluster.leader), group.store
 
-    async def play_round(keys: Sequence[str]) -> None:
-        cluster.pace.longest_s = random.choice([0.001, 0.004, 0.01])
-        requests = [send_random_request(door, random, str(number), keys) for number in range(REQUESTS_PER_ROUND)]
-        results = await asyncio.gather(*requests)
-        await asyncio.sleep(0.3)
+    async def play_round(keys: Sequence[str], mixed: bool) -> None:
+        cluster.pace.longest_s = random.choice([0.0005, 0.001, 0.004])
+        requests = [send_random_request(door, random, str(n), keys, mixed) for n in range(REQUESTS_PER_ROUND)]
+        responses = asyncio.gather(*requests)
+        while not responses.done():
+            door.tick(group.now_ms())  # starts due tasks; the node's own ticks would rarely fall within a round
+            await asyncio.sleep(0.002)
+        results = responses.result()
+        await asyncio.sleep(0.15)
         assert not store.due(group.wall_ms(), 1)
         final = {key: await read_final(door, store, key) for key in keys}
         assert has_sequential_order(results, final), "\n".join(map(str, [*results, final]))
 
     for number in range(25):
-        cluster.run(cluster.leader, play_round([f"{number}x", f"{number}y"]))
+        cluster.run(cluster.leader, play_round([f"{number}x", f"{number}y"], mixed=number % 2 == 0))
