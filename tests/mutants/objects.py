@@ -119,8 +119,8 @@ MUTANTS: Final = (
         "it has the object from last time, and runs the next call on that, whoever has changed it since",
         Change(
             "quorate.services.objects.works",
-            "cached is not None and cached[0] == row[0]:",
-            "cached is not None:",
+            "elif revision and cached[1] == revision:",
+            "elif revision:",
         ),
     ),
     _mutant(

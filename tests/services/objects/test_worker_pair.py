@@ -55,7 +55,7 @@ class Node:
         if commit and self._committed.get(key) == before:
             revision = row[0] + 1 if row else 1
             self._committed[key] = (revision, done.state), issued
-            self._works.note_cached(target, revision, done.cache_tag)
+            self._works.note_cached(target, revision, done)
 
 
 def simulate(scenario: Callable[[Node], Coroutine[Any, Any, None]], seed: int = 0, restarts: float = 0.0) -> None:

@@ -165,7 +165,7 @@ class _Line:
 class _Batch:
     """Calls that ran together.  Waits for its commit (`submissions.Waiter`)."""
 
-    __slots__ = ("asked", "cache_tag", "kept", "line", "lines", "results", "revision")
+    __slots__ = ("asked", "changed", "kept", "line", "lines", "results", "revision")
 
     def __init__(self, lines: Lines, line: _Line, asked: list[Asked], revision: int) -> None:
         self.lines = lines
@@ -173,8 +173,8 @@ class _Batch:
         self.asked = asked
         self.revision = revision
         """Of the state that they ran on."""
-        self.cache_tag = 0
-        """Of the new state in the worker's cache; 0 if the calls did not change the state."""
+        self.changed: CallsDone | None = None
+        """The worker's response, if the calls changed the state."""
         self.results: Sequence[Called] = ()
         self.kept: dict[Asked, None] = {}
         """Those whose answers are in the commit."""
@@ -402,7 +402,7 @@ class Lines:
             return
         batch.results = done.results
         if done.state is not None:
-            batch.cache_tag = done.cache_tag
+            batch.changed = done
         command = _commit(batch, done.state)
         if command is None:
             self._group.barrier(partial(self._confirm, batch))
@@ -465,7 +465,8 @@ class Lines:
                     batch.asked = [each for each in batch.asked if not self._is_too_old(each, result.key)]
                 self.run_again(batch)
             return
-        self._works.note_cached(batch.line.target, result, batch.cache_tag)
+        if batch.changed is not None:
+            self._works.note_cached(batch.line.target, result, batch.changed)
         if self._is_current(batch):
             self._answer(batch)
 

@@ -39,8 +39,9 @@ class Works:
         self._worker: Final = worker
         self._number = 0
         self._heard: dict[int, Heard] = {}
-        self._cached: dict[ObjectName, tuple[int, int]] = {}
-        """For each object that a worker probably has in its cache: the revision, and the cache tag of that state."""
+        self._cached: dict[ObjectName, tuple[int, int, int]] = {}
+        """For each object: the last work sent for it, then the revision and cache tag of the state that this work left
+        in the worker's cache.  The revision is 0 until that state is known to be the stored one."""
 
     async def start(self) -> None:
         await self._worker.start(self.heard)
@@ -88,18 +89,17 @@ class Works:
         self, target: ObjectName, row: Row | None, calls: tuple[Call, ...], done: Callable[[CallsDone | None], None]
     ) -> None:
         """Run calls on the state in `row`.  `done` gets the result, or None if the worker was restarted."""
-        cached = self._cached.pop(target, None)
-        if row is not None and cached is not None and cached[0] == row[0]:
-            work = self.begin(partial(self._called, target, row, calls, done))
-            self.send(Calls(work, target, row[0], None, calls, cached[1]))
-        else:
-            self._call_with_state(target, row, calls, done)
-
-    def _call_with_state(
-        self, target: ObjectName, row: Row | None, calls: tuple[Call, ...], done: Callable[[CallsDone | None], None]
-    ) -> None:
+        work = self.begin(partial(self._called, target, row, calls, done))
         revision, state = (0, None) if row is None else row
-        self.send(Calls(self.begin(partial(self._called, target, row, calls, done)), target, revision, state, calls))
+        cache_tag = 0
+        cached = self._cached.pop(target, None)
+        if cached is None:
+            if len(self._cached) >= MAX_CACHED:
+                del self._cached[next(iter(self._cached))]
+        elif revision and cached[1] == revision:
+            state, cache_tag = None, cached[2]
+        self._cached[target] = (work, 0, 0)
+        self.send(Calls(work, target, revision, state, calls, cache_tag))
 
     def _called(
         self,
@@ -114,16 +114,16 @@ class Works:
             return
         assert isinstance(answer, CallsDone), answer
         if answer.needs_state:
-            self._call_with_state(target, row, calls, done)
+            self._cached.pop(target, None)
+            self.call(target, row, calls, done)
             return
         if answer.state is None and row is not None:
-            self.note_cached(target, row[0], answer.cache_tag)
+            self.note_cached(target, row[0], answer)
         done(answer)
 
-    def note_cached(self, target: ObjectName, revision: int, cache_tag: int) -> None:
-        """Record that the state with this `CallsDone.cache_tag` is the object's stored state at `revision`."""
-        if not cache_tag:
-            return
-        if len(self._cached) >= MAX_CACHED and target not in self._cached:
-            del self._cached[next(iter(self._cached))]
-        self._cached[target] = (revision, cache_tag)
+    def note_cached(self, target: ObjectName, revision: int, done: CallsDone) -> None:
+        """Record that the state which this execution left in the worker's cache is the stored state at `revision`."""
+        cached = self._cached.get(target)
+        # Later work for the same object replaces that state, so offering its tag would only cost a round trip.
+        if done.cache_tag and cached is not None and cached[0] == done.work:
+            self._cached[target] = (done.work, revision, done.cache_tag)
