@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import socket
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from quorate.node.addresses import parse_address, wildcard_mismatch
 from quorate.node.config import make_config
-from tests.processes.cluster import Cluster, Node, PortReservation
+from tests.processes.cluster import Cluster, Node, PortReservation, eventually
 from tests.services.etcd.json_client import answer
+
+
+def started_members(endpoint: str) -> list[Any] | None:
+    members = answer(endpoint, "/v3/cluster/member/list", "{}")[1]["members"]
+    return sorted(members, key=lambda member: member["name"]) if all("name" in member for member in members) else None
 
 
 @pytest.mark.processes
@@ -35,8 +42,7 @@ def test_member_list_has_usable_ipv6_urls(tmp_path: Path) -> None:
             cluster.nodes.append(Node(make_config(settings), tmp_path / f"node-{node}", ()))
         cluster.start()
         for client in clients:
-            _, listing = answer(client, "/v3/cluster/member/list", '{"linearizable": true}')
-            members = sorted(listing["members"], key=lambda member: member["name"])
+            members = eventually(partial(started_members, client), "all members have announced their URLs")
             assert [member["peerURLs"] for member in members] == [[f"http://{peer}"] for peer in peers]
             assert [member["clientURLs"] for member in members] == [[f"http://{each}"] for each in clients]
     finally:
