@@ -207,6 +207,22 @@ def test_a_keep_alive_stream_outlives_its_jwt_but_not_its_user(tmp_path: Path, c
             stream.answer()
 
 
+def test_keep_alives_extend_a_simple_token(doors: Doors, nobody: Somebody) -> None:
+    root = nobody.enable()
+    root.do(pb.LeaseGrantRequest(ID=7, TTL=6_000))
+    stream = KeepAlive(doors, token=root.token)
+    wait_some_ticks(doors)
+    group = doors.cluster.nodes[0].group
+    now_ms, skipped_ms = group.now_ms, [0]
+    group.now_ms = lambda: now_ms() + skipped_ms[0]  # type: ignore[method-assign]
+    for _ in range(2):
+        stream.send(7)
+        assert stream.answer() == (7, 6_000)
+        skipped_ms[0] += OPTIONS.token_ttl_ms * 2 // 3
+        wait_some_ticks(doors)
+    root.do(pb.RangeRequest(key=b"a"))
+
+
 def test_tokens_are_void_once_anything_about_their_user_is_other(nobody: Somebody) -> None:
     nobody.add_user("ann", (READWRITE, *A))
     nobody.add_user("ben", (READWRITE, *A))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import struct
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
@@ -24,6 +25,7 @@ from quorate.services.zookeeper.protocol import (
     ConnectRequest,
     Create,
     Op,
+    PathAndMode,
     PathAndWatch,
     SetData,
     pack_multi,
@@ -626,20 +628,20 @@ def test_what_gathers_beyond_the_limit_for_a_client_that_does_not_read_closes_it
 
 def test_a_client_that_reads_its_events_slowly_is_not_closed() -> None:
     async def work() -> None:
-        async with Cluster(max_unread_bytes=100_000) as cluster:
+        async with Cluster(max_unread_bytes=400_000) as cluster:
             raw = await Raw.open(cluster.endpoints[0])
             other = await Raw.open(cluster.endpoints[0])
-            await other.call(1, Op.CREATE, _create(b"/p"))
-            paths = [b"/" + b"%03d" % number * 1_000 for number in range(100)]
-            for number, path in enumerate(paths):
-                await raw.call(number, Op.EXISTS, PathAndWatch(path, True).encode())
-            await other.call(2, Op.SET_DATA, SetData(b"/p", bytes(1_000_000), -1).encode())
             (connection,) = (c for c in cluster.nodes[1].door.connections if c.session == raw.session)
-            raw.send(1, Op.MULTI_READ, (MULTI_HEADER.pack(Op.GET_DATA, False, -1) + b"\0\0\0\2/p\0") * 30 + MULTI_END)
-            for number, path in enumerate(paths):
-                assert (await other.call(number, Op.CREATE, _create(path)))[0] == 0
-                await raw.reader.readexactly(150_000)
-            assert connection.is_served() and connection.unsent_bytes
+            # With small socket buffers, the node sees the client's progress in small steps.
+            connection.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 32 << 10)
+            raw.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
+            path = b"/" + b"p" * 4_000
+            await other.call(1, Op.CREATE, _create(path))
+            await raw.call(1, Op.ADD_WATCH, PathAndMode(path, 0).encode())
+            for number in range(600):
+                assert (await other.call(number, Op.SET_DATA, SetData(path, b"").encode()))[0] == 0
+                await raw.reader.readexactly(2_000)
+            assert connection.is_served() and connection.unsent_bytes > 600_000
 
     on_uvloop(work)
 

@@ -71,6 +71,7 @@ class StreamCaller:
         if not accounts.enabled:
             return None
         if self._name and self._credentials == self._credentials_of(self._name):
+            self._callers.renew(self._call)
             return accounts.rights(self._name, accounts.revision)
         rights = self._callers.rights(self._call)
         credentials = self._credentials_of(rights.name)
@@ -197,6 +198,12 @@ class Callers:
     def limits(self, call: Call) -> Rights | None:
         """None where there are none: users are switched off.  Raises Refusal."""
         return self.rights(call) if self.accounts.enabled else None
+
+    def renew(self, call: Call) -> None:
+        """Count this as a use of the call's token, which extends the lifetime of a simple token that is still valid."""
+        if self._tokens.renewed_ms is not None:
+            with suppress(Refusal):
+                self.rights(call)
 
     def is_ahead(self, call: Call) -> bool:
         """This node has yet to hear of what its token rests on: it will have behind a barrier."""
