@@ -384,3 +384,17 @@ def test_a_node_that_stops_says_so() -> None:
     new = stage.read_short()
     stage.reads.stop()
     assert (asked.told, new.told) == ([EtcdError.STOPPED.message],) * 2
+
+
+def test_queued_anonymous_read_fails_if_authentication_is_enabled_before_it_runs() -> None:
+    stage = Stage()
+    client = stage.read_long(3 * TURN_COST, serializable=True)
+    for which, request in [
+        (accounts.ADD_USER, pb.AuthUserAddRequest(name="root", hashedPassword="cm9vdA==")),
+        (accounts.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
+        (accounts.ENABLE, pb.AuthEnableRequest()),
+    ]:
+        assert stage.accounts.apply(which + request.SerializeToString()) is None
+    while stage.turns:
+        stage.turn()
+    assert client.told == [EtcdError.AUTH_REVISION_OLD.message]

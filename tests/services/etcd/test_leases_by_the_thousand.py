@@ -10,8 +10,11 @@ import pytest
 from quorate.consensus.replica import Leadership, Role
 from quorate.net.grpc.calls import StreamHandler
 from quorate.net.grpc.status import Code
+from quorate.net.principal import Principal, Proof
 from quorate.services.etcd import commands
 from quorate.services.etcd import etcd_pb2 as pb
+from quorate.services.etcd.auth import accounts
+from quorate.services.etcd.errors import EtcdError
 from quorate.services.etcd.header import HeaderWriter
 from quorate.services.etcd.leases import LeaseKeeper, keepalive, keeper, listing
 from quorate.services.etcd.leases.listing import LeaseList
@@ -218,5 +221,33 @@ def test_a_follower_asks_once_in_a_round_trip_and_again_where_a_note_is_lost() -
         bench.keeper.told(1, touches.encode_confirmed(3, []))
         assert [len(call.sent) for call in calls] == [1] * 10
         assert len(bench.notes) == 3
+
+    asyncio.run(run())
+
+
+def test_keep_alive_permission_is_checked_again_when_a_lagging_node_learns_of_the_lease() -> None:
+    async def run() -> None:
+        bench = Bench(leads=False)
+        store = bench.store
+        for which, request in [
+            (accounts.ADD_USER, pb.AuthUserAddRequest(name="root", hashedPassword="cm9vdA==")),
+            (accounts.ADD_USER, pb.AuthUserAddRequest(name="ann", hashedPassword="cm9vdA==")),
+            (accounts.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
+            (accounts.ENABLE, pb.AuthEnableRequest()),
+        ]:
+            assert store.accounts.apply(which + request.SerializeToString()) is None
+        call = RecordedCall()
+        call.principal = Principal("ann", Proof.CERTIFICATE)
+        call.handler = stream = bench.keeper.open_keep_alive(call)
+        stream.message(pb.LeaseKeepAliveRequest(ID=777).SerializeToString())
+        assert not call.is_over
+
+        as_root = commands.as_user("root", store.accounts.revision)
+        put = commands.PUT + pb.PutRequest(key=b"secret", lease=777).SerializeToString()
+        store.apply([as_root + commands.grant(777, 60), as_root + put], 0)
+        bench.stage.barriers.pop()(True)
+        await asyncio.sleep(0)
+        assert call.failure == EtcdError.PERMISSION_DENIED.value
+        assert not bench.notes
 
     asyncio.run(run())

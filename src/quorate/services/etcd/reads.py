@@ -210,7 +210,8 @@ class Reads:
                 if self._waiting_bytes > MAX_PATIENT_BYTES and not self._long.has_room(long):
                     self._refuse(call, charged)
                     return
-                is_judged = self._accounts.enabled and result is not request
+                # Also while authentication is off: it may be enabled before this read starts.
+                is_judged = result is not request
                 self._begun[long] = each, self._accounts.changes if is_judged else None
                 self._long.add(long)
                 self._schedule()
@@ -276,7 +277,7 @@ class Reads:
         _, changes = self._begun.pop(read)
         if result is None or read.call.is_over:
             return
-        if changes is not None and changes != self._accounts.changes:
+        if changes is not None and changes != self._accounts.changes and self._accounts.enabled:
             # Maybe the caller should not see this any more.
             result = Result(0, b"", EtcdError.AUTH_REVISION_OLD)
         if result.error is not None:

@@ -8,7 +8,7 @@ Requests for one lease that come while the leader is asked about it wait for the
 a new one, a client that sends without pause would never be answered.
 
 A request that is forbidden or cannot be decoded ends the call, after the requests before it are answered, as in etcd.
-One that exceeds a limit ends the call at once.
+One that exceeds a limit, or is found to be forbidden only after the barrier, ends the call at once.
 
 However many are answered by one word of the leader's, a turn of the loop sends ANSWERS_AT_ONCE of them.
 """
@@ -97,6 +97,15 @@ class KeepAliveStream:
         self._streams.unanswered += 1
         self._streams.waiting[self] = None
         self._streams.look_up(beat)
+
+    def recheck_permission(self, lease: int) -> bool:
+        """Check a request again once its lease is known.  If it is denied, end the call and return False."""
+        try:
+            self._streams.check(self._caller, lease)
+        except Refusal as refusal:
+            self.fail(refusal.error)
+            return False
+        return True
 
     def _refuse(self, code: Code, message: str) -> None:
         self._error = (code, message)
@@ -299,10 +308,12 @@ class KeepAliveStreams:
                 self._unknown[stream] = waiting + self._unknown.get(stream, [])
                 continue
             for beat in waiting:
-                if beat.lease in self._store.leases:
+                if beat.lease not in self._store.leases:
+                    self._answer({stream: [beat]}, 0)
+                elif stream.recheck_permission(beat.lease):
                     self._ask(beat)
                 else:
-                    self._answer({stream: [beat]}, 0)
+                    break
         self._send_answers()
         if passed and self._unknown:
             self._ask_for_barrier()
