@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import subprocess
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 
 import quorate
 from quorate.client.messages import CompactionRequest, LeaseRevokeRequest
+from tests.cli.command import command
 from tests.client.support import LIMIT_S
 
 TTL_S = 600
@@ -125,11 +127,23 @@ class Restorable:
         self.server.stop()
         shutil.rmtree(self._data)
         shutil.copytree(self._backup, self._data)
+        self._prepare()
         self.server.start()
 
+    def _prepare(self) -> None:
+        """Change the restored data before the server starts."""
 
-def test_clients_resynchronize_when_the_revision_goes_backwards(tmp_path: Path) -> None:
-    cluster = Restorable(tmp_path)
+
+class RestorableWithBump(Restorable):
+    """Also runs `quorate recover`, which bumps the revision and marks it compacted as `snapshot restore` does."""
+
+    def _prepare(self) -> None:
+        subprocess.run(command("recover", "--data", str(self._data), "--yes"), check=True)
+
+
+@pytest.mark.parametrize("kind", [Restorable, pytest.param(RestorableWithBump, marks=pytest.mark.thorough)])
+def test_clients_resynchronize_after_a_restore(tmp_path: Path, kind: type[Restorable]) -> None:
+    cluster = kind(tmp_path)
 
     async def main() -> None:
         async with two_clients(cluster.server.address) as (client, other):
@@ -153,7 +167,7 @@ def test_clients_resynchronize_when_the_revision_goes_backwards(tmp_path: Path) 
                 await config.update(color="new")
                 config.on_change(lambda settings: changed.set())
                 await asyncio.to_thread(cluster.restore)
-                with pytest.raises(quorate.Compacted, match="restored"):
+                with pytest.raises(quorate.Compacted):
                     await anext(watch)
             await lost.wait()
             await changed.wait()

@@ -11,7 +11,7 @@ from quorate.client.messages import Event, WatchCreateRequest
 from quorate.client.values import Change, Entry, end_of_prefix, key_text
 from quorate.client.wait_limit import wait_limit
 from quorate.client.watch_recovery import CheckedWatch
-from quorate.errors import Refused
+from quorate.errors import Refused, Unavailable
 
 
 class AsyncWatch:
@@ -40,9 +40,9 @@ class AsyncWatch:
             async with wait_limit(self._core.settings.timeout_s, operation, self._core.etcd.connection_error):
                 while not self._created:
                     await self._receive()
-        except BaseException:
+        except Unavailable:
             await self.close()
-            self._watch = self._watch if self._created else None  # so that `open` can be retried
+            self._watch = None  # so that `open` can be retried
             raise
 
     async def __aenter__(self) -> Self:
@@ -61,7 +61,9 @@ class AsyncWatch:
         return self
 
     async def __anext__(self) -> Change:
-        """Raises Compacted; StopAsyncIteration once it is closed."""
+        """Raises Compacted; Unavailable if the watch cannot be created; StopAsyncIteration once it is closed."""
+        if not self._created:
+            await self.open()
         while not self._events:
             await self._receive()
         event = self._events.popleft()
