@@ -128,7 +128,7 @@ def failing_disk() -> SimulatedDisk:
 @pytest.mark.parametrize(
     ("make", "code", "said"),
     [
-        (unreadable_hard_state, EXIT_DAMAGED_DATA, "ZAB hard state has 1 bytes, expected 25"),
+        (unreadable_hard_state, EXIT_WRONG_CONFIGURATION, "ZAB hard state has 1 bytes, expected 25"),
         (damaged_log, EXIT_DAMAGED_DATA, "log/0000000000000001.segment"),
         (missing_log, EXIT_DAMAGED_DATA, "its log is gone"),
         (another_node, EXIT_WRONG_CONFIGURATION, "belongs to node 1, not node 0"),

@@ -17,11 +17,13 @@ from quorate.consensus.records import Entry, Recovered, SaveEntry, SaveState
 from quorate.consensus.replica import ConsensusProtocol, Effects, Event, RandomSource, Receive, Replica, ReplicaConfig
 from quorate.node.wire import Batch, Payload, PayloadCodec
 from quorate.services.cluster.commands import Add, Promote
+from quorate.services.zookeeper.commands import create_session
 from quorate.simulation.cluster import SERVICE_GROUP
 from quorate.storage.log import Log
 from tests.node.whole_nodes import WholeNodes, endpoint_of
 
 PAXOS = PROTOCOLS["paxos"]
+VOID_SESSION = 77
 
 
 class Deaf:
@@ -159,6 +161,7 @@ def test_a_snapshot_that_ends_in_a_void_entry_is_loaded_sent_and_gone_on_from() 
     cluster.change(Promote(0, 3))
     cluster.wait_for(lambda: len({cluster.applied(node) for node in cluster.known}) == 1 or None)
     assert len(cluster.store_digests()) == 1
+    assert VOID_SESSION not in cluster.stores[0].sessions
     cluster.close()
 
 
@@ -170,7 +173,8 @@ def add_void_entry(cluster: WholeNodes, node: int, position: int) -> None:
     log, recovery = Log.open(disk, segment_bytes=cluster.settings.storage.segment_bytes)
     ballot = ballot_of(7, 5)
     assert decode_hard_state(recovery.groups[SERVICE_GROUP].state).promised < ballot
-    payload = PayloadCodec().encode(Payload(0, [Batch(5, 0, 1, [b"no command, and never applied"])]))
+    never_applied = create_session(VOID_SESSION, 60_000, bytes(16), owner=0)
+    payload = PayloadCodec().encode(Payload(0, [Batch(5, 0, 1, [never_applied])]))
     log.append(
         SERVICE_GROUP,
         [SaveState(encode_hard_state(ballot, position, {})), SaveEntry(Entry(position, ballot, payload))],

@@ -306,6 +306,11 @@ class StatusRequest(Message):
     pass
 
 
+class DowngradeInfo(Message):
+    enabled: bool = boolean(1)
+    targetVersion: str = text(2)
+
+
 class StatusResponse(Message):
     header: ResponseHeader = message(1, ResponseHeader)
     version: str = text(2)
@@ -317,6 +322,9 @@ class StatusResponse(Message):
     errors: list[str] = list_of_text(8)
     dbSizeInUse: int = int64(9)
     isLearner: bool = boolean(10)
+    storageVersion: str = text(11)
+    dbSizeQuota: int = int64(12)
+    downgradeInfo: DowngradeInfo = message(13, DowngradeInfo)
 
 
 class AuthenticateRequest(Message):
@@ -337,6 +345,7 @@ __all__ = [
     "Compare",
     "DeleteRangeRequest",
     "DeleteRangeResponse",
+    "DowngradeInfo",
     "Event",
     "KeyValue",
     "LeaseGrantRequest",
