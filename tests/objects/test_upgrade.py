@@ -47,6 +47,17 @@ class Color(enum.Enum):
     RED = "red"
 
 
+@dataclass
+class Cat:
+    names: list[str]
+
+
+@dataclass(eq=False)
+class Folder:
+    children: list[Folder]
+    parent: Folder | None = None
+
+
 def make_kind(hints: dict[str, Any], upgrade: Callable[[dict[str, Any]], object] | None = None) -> Kind[Any]:
     body: dict[str, Any] = {"__annotations__": hints}
     if upgrade is not None:
@@ -102,6 +113,30 @@ def test_changing_one_copy_of_a_shared_list_leaves_the_other() -> None:
     data = stored(hints, items=NUMBERS, ordered=NUMBERS)
     upgraded = make_kind(hints, lambda state: state["items"].append(2)).read("a", 1, data)
     assert (upgraded.items, upgraded.ordered) == ([1, 2], [1])
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "value"),
+    [(Cat, Animal | Cat, Cat([])), (list[int], tuple[int, ...] | list[int], [1]), (Folder, Folder, Folder([]))],
+)
+def test_shared_value_is_shared_again(first: Any, second: Any, value: Any) -> None:
+    hints = {"a": first, "b": second}
+    upgraded = make_kind(hints, lambda state: None).read("a", 1, stored(hints, a=value, b=value))
+    assert upgraded.a is upgraded.b
+
+
+def test_reference_cycle_survives() -> None:
+    root, hints = Folder([]), {"root": Folder, "current": Folder}
+    root.children += [Folder([], root), Folder([], root)]
+    upgraded = make_kind(hints, lambda state: None).read("a", 1, stored(hints, root=root, current=root.children[1]))
+    assert upgraded.current is upgraded.root.children[1]
+    assert [child.parent for child in upgraded.root.children] == [upgraded.root] * 2
+
+
+def test_returning_a_new_state_is_an_error() -> None:
+    kind = make_kind({"price": int}, lambda state: {"price": 100 * state["price"]})
+    with pytest.raises(Misfit, match="change `state` in place"):
+        kind.read("a", 1, stored({"price": int}, price=1))
 
 
 @pytest.mark.parametrize(

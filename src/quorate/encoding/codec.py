@@ -78,6 +78,8 @@ class Codec:
         self._forms = forms_of(hints, what, declarations)
         self.declared = f"{hints} {declarations.fields()}"
         """All names and types: the same where the same was declared."""
+        self.is_flat = all(form.is_flat for form in self._forms.values())
+        """Whether all values are immutable."""
         self._fields = Fields(self._forms)
 
     def encode(self, values: Mapping[str, Any]) -> bytes:

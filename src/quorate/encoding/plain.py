@@ -100,6 +100,8 @@ class PlainState:
         """Identity of a shared container, or of a copy -> that container, and the identity of the original."""
         self._restored: dict[int, tuple[Any, Any]] = {}
         """Identity of an original -> the first member of its group that was read, and the result."""
+        self._reading: dict[int, int] = {}
+        """Identity of a value that is being converted -> the index of its result in `made`."""
         self.fields: dict[str, Any] = {}
         self._fill(self.fields, msgspec.msgpack.decode(data).items())
 
@@ -204,20 +206,29 @@ class PlainState:
 
     def read(self, value: Any, marks: _Marks, form: Form, made: Made) -> Any:
         """Convert one value to the form's type. Copies that are still equal become one shared object again."""
+        at = self._reading.get(identity(value), len(made))
+        if at < len(made) and isinstance(made[at], form.classes):
+            return made[at]  # a reference cycle
+        _, group = self._groups.get(identity(value), (None, None))
+        if group in self._restored:
+            # A second reference has no mark for its class, so converting it could pick another member of a union.
+            first, shared = self._restored[group]
+            if first == value and _fits(shared, form):
+                return shared
+        self._reading[identity(value)] = len(made)
         result = self._convert(value, marks, form, made)
-        if identity(value) in self._groups:
-            first, shared = self._restored.setdefault(self._groups[identity(value)][1], (value, result))
-            if first == value and type(shared) is type(result) and shared == result:
+        self._reading.pop(identity(value), None)
+        if group is not None:
+            # Inside a reference cycle, `_fits` fails because the enclosing objects are not complete yet.
+            first, shared = self._restored.setdefault(group, (value, result))
+            if shared is not result and first == value and type(shared) is type(result) and shared == result:
                 return shared
         return result
 
     def _convert(self, value: Any, marks: _Marks, form: Form, made: Made) -> Any:
         if type(value) not in _SCALARS and type(value) not in (list, dict):
-            try:
-                form.write(value, {})
-            except Unfit:
-                return self._convert(*_as_plain(value), form, made)
-            return value  # the migration has already built a value of the declared type
+            # The migration may have built a value of the declared type already.
+            return value if _fits(value, form) else self._convert(*_as_plain(value), form, made)
         for at, (word, *arguments) in enumerate(marks):
             # A mark that the new declaration has no use for is dropped.
             if word == "class" and (kind := newest_class(form.classes, arguments[0])) is not None:
@@ -231,6 +242,14 @@ class PlainState:
             for word in [kind.__name__ for kind in _DICT_CLASSES if kind.__name__ in form.words]:
                 return form.read_marked(word, [ITEM_FACTORY, plain], made)
         return form.read(plain, made)
+
+
+def _fits(value: Any, form: Form) -> bool:
+    try:
+        form.write(value, {})
+    except Unfit:
+        return False
+    return True
 
 
 def _as_plain(value: Any) -> tuple[Any, _Marks]:

@@ -126,6 +126,7 @@ class Kind(Generic[O]):
         _check_names(made, hints)
         self._codec = Codec(self.hints, f"{made.__name__}.")
         self.declared = f"{self.version} {self._codec.declared}"
+        self.has_mutable_fields = not self._codec.is_flat
         if wrong := next(filter(_has_other_keys, types_in(self.hints.values())), None):
             raise TypeError(f"{made.__name__}: the keys of a dict have to be text, numbers or dates, not as in {wrong}")
         self.defaults = {name: value for name in self.hints if (value := _in_body(made, name)) is not _MISSING}
@@ -230,7 +231,9 @@ class Kind(Generic[O]):
         summary = f"{self.made.__name__} {key} could not be upgraded from version {stored.version}"
         try:
             state = PlainState(bytes(stored.fields), stored.shared)
-            self.made.upgrade(state.fields, stored.version)
+            returned = cast(Any, self.made).upgrade(state.fields, stored.version)
+            if isinstance(returned, dict) and returned is not state.fields:
+                raise TypeError("upgrade() returned a new dict, which would be ignored: change `state` in place")
         except BaseException as error:  # user code may raise anything
             raise Misfit(summary, f"{type(error).__name__}: {error}") from error
         return self._codec.decode_migrated(state)
