@@ -8,6 +8,7 @@ import json
 import sys
 import threading
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -41,6 +42,7 @@ from quorate.objects.runner import World
 GO_ON, HAS_RUNG = threading.Event(), threading.Event()
 REGISTRY: list[Alarm] = []
 NEIGHBOURS: WeakSet[Alarm] = WeakSet()
+SHARED_LIST: list[int] = []
 APPLES, ANN = ObjectName("stock", "apples"), ObjectName("purse", "ann")
 
 
@@ -125,6 +127,32 @@ async def swap(t: quorate.Transaction, one: str, other: str) -> list[int]:
     assert alarms[0] is alarms[2]
     alarms[0].rings, alarms[1].rings = alarms[1].rings, alarms[0].rings
     return [alarm.rings for alarm in alarms]
+
+
+@dataclass
+class Quantity:
+    count: int
+
+    def __post_init__(self) -> None:
+        if self.count < 0:
+            raise quorate.ObjectError("negative")
+        assert self.count < 100
+
+
+class Cart(quorate.Object):
+    counts: list[int] = []  # noqa: RUF012
+
+    def reset(self) -> None:
+        self.counts = SHARED_LIST
+
+    def add(self, quantity: Quantity) -> list[int]:
+        self.counts.append(quantity.count)
+        return self.counts
+
+
+@quorate.transaction
+async def add_to_cart(t: quorate.Transaction, quantity: Quantity) -> None:
+    (await t.get(Cart, "a")).add(quantity)
 
 
 class Node:
@@ -288,6 +316,30 @@ def test_what_a_method_keeps_of_its_object_changes_nothing() -> None:
         assert (done.results[0].answer, done.state) == (b'{"rings":5}', None)
 
     play(scene, Code([Alarm]))
+
+
+def test_list_that_two_objects_share_does_not_change_the_cached_state() -> None:
+    async def scene(node: Node) -> None:
+        await node.call(ObjectName("cart", "a"), call("reset"))
+        await node.call(ObjectName("cart", "b"), call("reset"), call("add", quantity={"count": 7}))
+        done = await node.call(ObjectName("cart", "a"), call(""), revision=1)
+        assert done.results[0].answer == b'{"counts":[]}'
+
+    SHARED_LIST.clear()
+    play(scene, Code([Cart]))
+
+
+@pytest.mark.parametrize(("count", "code"), [(-1, "object_error"), (100, "failed")])
+def test_exception_from_an_argument_fails_only_its_own_call(count: int, code: str) -> None:
+    async def scene(node: Node) -> None:
+        calls = [call("add", quantity={"count": each}) for each in (1, count, 2)]
+        first, failed, last = (await node.call(ObjectName("cart", "a"), *calls)).results
+        assert (first.answer, last.answer) == (b"[1]", b"[1,2]")
+        assert failed.problem is not None and failed.problem.code == code
+        done = await node.run("add_to_cart", {}, quantity={"count": count})
+        assert done.problem is not None and done.problem.code == code
+
+    play(scene, Code([Cart, add_to_cart]))
 
 
 def test_a_method_that_needs_memory_gets_what_other_objects_had() -> None:

@@ -19,7 +19,7 @@ from quorate.encoding.forms import Unfit
 from quorate.errors import ObjectError, ObjectNotFound
 from quorate.objects.asking import Asked
 from quorate.objects.code import Code
-from quorate.objects.kinds import Kind, Misfit, TooLarge
+from quorate.objects.kinds import Function, Kind, Misfit, TooLarge
 from quorate.objects.messages import (
     Call,
     Called,
@@ -75,6 +75,16 @@ class _Held:
         self.now = now
         self.data = data
         self.cache_tag = 0
+
+    def is_unchanged(self, kind: Kind[Any]) -> bool:
+        """Return whether the instance still equals `data`.
+
+        A field may hold a list that a global or another object also holds, so other calls can change it.
+        """
+        try:
+            return kind.write(self.now) == self.data
+        except (TooLarge, Unfit):
+            return False
 
 
 class Runner:
@@ -180,7 +190,11 @@ class Runner:
         if held is not None:
             self._held_bytes -= len(held.data)
         if calls.state is None and calls.revision:
-            return held if held is not None and held.cache_tag == calls.cache_tag else None
+            if held is None or held.cache_tag != calls.cache_tag:
+                return None
+            if kind.has_mutable_fields and not held.is_unchanged(kind):
+                held.now = kind.read(calls.target.key, calls.revision, held.data)
+            return held
         if calls.state is not None:
             now = kind.read(calls.target.key, calls.revision, calls.state)
         elif kind.has_defaults:
@@ -216,8 +230,8 @@ class Runner:
                 return Called(problem=unknown(f"{kind.made.__name__} has no method {call.method}", kind.methods))
         try:
             args, kwargs = method.read(call.arguments)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            return Called(problem=invalid(error, what, method))
+        except BaseException as error:
+            return Called(problem=self._argument_problem(error, what, method))
         held.now._revision = revision
         threads, references = threading.active_count(), sys.getrefcount(held.now)
         try:
@@ -248,6 +262,13 @@ class Runner:
             held.now = kind.read(target.key, 0, data)
         return Called(answer, None, has_changed, self._dated(asked) if asked else ())
 
+    def _argument_problem(self, error: BaseException, what: str, function: Function) -> Problem:
+        """Return the response for arguments that did not decode.  Decoding runs user code, such as `__post_init__`."""
+        if isinstance(error, msgspec.DecodeError | UnicodeDecodeError | RecursionError):
+            return invalid(error, what, function)
+        self._show(error, f"decoding the arguments of {what}")
+        return problem_of(error, what)
+
     def _dated(self, asked: list[Asked]) -> tuple[Later, ...]:
         now_ms = self._world.now_ms()
         return tuple(msgspec.structs.replace(one.what, at_ms=now_ms + int(one.after_s * 1000)) for one in asked)
@@ -262,8 +283,8 @@ class Runner:
             return
         try:
             args, kwargs = function.read(run.arguments)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            self._tell(RunDone(run.work, problem=invalid(error, run.transaction, function)))
+        except BaseException as error:
+            self._tell(RunDone(run.work, problem=self._argument_problem(error, run.transaction, function)))
             return
         known = {state.target: state for state in run.states}
         pending = PendingRevision()
