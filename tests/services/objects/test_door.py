@@ -298,6 +298,18 @@ def test_tasks_are_done_when_their_time_has_come(cluster: Cluster) -> None:
     assert group is not None and group.store.summary()["tasks"] == 0
 
 
+def test_scheduled_transaction_runs_once_on_a_leader_that_recently_forwarded_it(cluster: Cluster) -> None:
+    leader = cluster.leader
+    task = {"at_ms": 0, "url": "/move", "body": {"source": "apples", "to": "pears", "n": 1}}
+    group = cluster.nodes.group(leader)
+    assert group is not None
+    # This is what a node remembers if it forwarded a contended transaction just before it became the leader.
+    cluster.door(leader)._runs._fought_ms["move"] = group.now_ms()
+    cluster.run(leader, cluster.door(leader).call(APPLES, "add", json.dumps({"n": 5, "later": [task]}).encode()))
+    cluster.run(leader, asyncio.sleep(3))
+    assert cluster.add(leader, PEARS, 0).answer == b"1"
+
+
 def test_a_task_waits_for_a_node_that_has_its_method(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """While nodes get newer code one after the other, one with the older may lead."""
     later = [{"at_ms": cluster.time_ms(), "url": "/cell/pears/gain", "body": {"n": 7}}]

@@ -235,12 +235,14 @@ class Runs:
         Raises ValueError where the request's id is none.
         """
         trip = _Trip(transaction, arguments, request, again, task)
+        # A forwarded request does not name its task, so it would neither complete the task nor notice a cancellation.
+        stays = stays or bool(task)
         until_s = asyncio.get_running_loop().time() + deadline_s
         try:
             async with asyncio.timeout_at(until_s):
                 now_ms = self._group.now_ms()
                 if stays or now_ms - self._fought_ms.get(transaction, -HOT_MS) >= HOT_MS:
-                    outcome = await self._repeat(trip, stays or bool(task))
+                    outcome = await self._repeat(trip, stays)
                     if outcome is not None:
                         return unknown() if trip.in_doubt and not again and _is_too_old(outcome) else outcome
                     self._fought_ms[transaction] = now_ms
