@@ -56,6 +56,10 @@ def describe(title: str, kinds: Mapping[str, Kind[Any]], transactions: Mapping[s
     paths: dict[str, Any] = {}
     for name, kind in kinds.items():
         tag = kind.made.__name__
+        if "read" in kind.disabled:
+            # The defaults are the fields of every object that was never written.
+            for field in schemas.resolve(states[name]).get("properties", {}).values():
+                field.pop("default", None)
         if "list" not in kind.disabled:
             paths[f"/{name}"] = {"get": {**_operation(tag, f"List {tag}", schemas.of(Page)), "parameters": pages}}
         operations = {}
@@ -121,6 +125,11 @@ class _Schemas:
 
     def of(self, each: Any) -> dict[str, Any]:
         return self._schemas[id(each)]
+
+    def resolve(self, each: Any) -> dict[str, Any]:
+        """Return the component that the schema of a Struct refers to."""
+        component: dict[str, Any] = self.components[self.of(each)["$ref"].rpartition("/")[2]]
+        return component
 
 
 def _call(tag: str, name: str, function: Function, schemas: _Schemas) -> dict[str, Any]:

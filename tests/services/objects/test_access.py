@@ -98,7 +98,9 @@ def test_caller_cannot_bypass_the_class(server: quorate.Server, method: str, pat
 
 
 def test_openapi_omits_what_callers_cannot_use(server: quorate.Server) -> None:
-    paths = Caller(server.objects).ask("GET", "/openapi.json")[1]["paths"]
+    document = Caller(server.objects).ask("GET", "/openapi.json")[1]
+    assert "4711" not in json.dumps(document), "an object that was never written has the defaults as its fields"
+    paths = document["paths"]
     assert not paths.keys() & {"/vault", "/vault/{key}", "/vault/{key}/_reset", "/_reset_twice", "/unlisted"}
     assert "/unlisted/{key}" in paths
 
