@@ -62,6 +62,9 @@ class Client:
     def send(self, message: bytes) -> None:
         raise AssertionError("not of a unary call")
 
+    def send_in_parts(self, message: ChunkedMessage) -> None:
+        raise AssertionError("not of a unary call")
+
     def finish(self) -> None:
         raise AssertionError("not of a unary call")
 

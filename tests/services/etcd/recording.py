@@ -58,6 +58,9 @@ class RecordedCall:
                 self.unsent += len(message)
                 self.most_unsent = max(self.most_unsent, self.unsent)
 
+    def send_in_parts(self, message: ChunkedMessage) -> None:
+        self.send(message.read_all())
+
     def finish(self) -> None:
         self.finished = True
 

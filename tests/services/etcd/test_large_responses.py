@@ -1,8 +1,9 @@
-"""Large Range and Txn responses are encoded as the client reads them, over gRPC and JSON."""
+"""Large Range, Txn and Watch responses are encoded as the client reads them, over gRPC and JSON."""
 
 from __future__ import annotations
 
 import json
+import queue
 import random
 from collections.abc import Iterator
 from typing import Any
@@ -21,6 +22,8 @@ from quorate.services.etcd.gateway.writing import MessageWindow, write
 from quorate.services.etcd.options import EtcdOptions
 from quorate.services.etcd.readings import Reading
 from quorate.services.etcd.store import Store
+from quorate.services.etcd.watching import masses, watches
+from tests.services.etcd import watch_bench
 from tests.services.etcd.door_cluster import DoorCluster, Doors, serving
 from tests.services.etcd.door_stage import Client, Stage
 from tests.services.etcd.json_client import answer, ask
@@ -136,3 +139,67 @@ def test_the_json_element_limit_follows_max_txn_ops(doors: Doors) -> None:
     endpoint = f"127.0.0.1:{doors.cluster.nodes[0].door.port}"
     status, body = answer(endpoint, "/v3/kv/txn", json.dumps({"success": operations}))
     assert (status, len(body["responses"])) == (200, 4_000)
+
+
+class Watcher:
+    """One Watch call of a real gRPC client."""
+
+    def __init__(self, channel: grpc.Channel, **fields: Any) -> None:
+        self.requests: queue.SimpleQueue[pb.WatchRequest | None] = queue.SimpleQueue()
+        self.requests.put(pb.WatchRequest(create_request=pb.WatchCreateRequest(**ALL, **fields)))
+        method: Any = channel.stream_stream(
+            "/etcdserverpb.Watch/Watch", pb.WatchRequest.SerializeToString, pb.WatchResponse.FromString
+        )
+        self.call = method(iter(self.requests.get, None), timeout=60)
+        assert next(self.call).created
+
+    def read_revision(self) -> list[pb.Event]:
+        events: list[pb.Event] = []
+        while True:
+            response = next(self.call)
+            assert not response.canceled, response.cancel_reason
+            events += response.events
+            if not response.fragment:
+                return events
+
+
+@pytest.mark.parametrize("count", [20, 40])
+@pytest.mark.parametrize("fragment", [False, True])
+def test_a_watch_receives_a_large_deletion_and_then_continues(doors: Doors, count: int, fragment: bool) -> None:
+    """20 MB are encoded at once and 40 MB as the client reads. Fragments fit the client's default limit of 4 MiB."""
+    options = [] if fragment else [("grpc.max_receive_message_length", -1)]
+    with grpc.insecure_channel(f"127.0.0.1:{doors.cluster.nodes[0].door.port}", options) as channel:
+
+        def write(method: str, request: Any) -> None:
+            call: Any = channel.unary_unary(f"/etcdserverpb.KV/{method}")
+            call(request.SerializeToString(), timeout=60)
+
+        for number in range(10, count):
+            write("Put", pb.PutRequest(key=b"k%d" % number, value=VALUE))
+        watcher = Watcher(channel, prev_kv=True, fragment=fragment)
+        write("DeleteRange", pb.DeleteRangeRequest(**ALL))
+        write("Put", pb.PutRequest(key=b"k-next"))
+        watcher.requests.put(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
+        assert [event.prev_kv.value == VALUE for event in watcher.read_revision()] == [True] * count
+        assert [event.kv.key for event in watcher.read_revision()] == [b"k-next"]
+        assert watcher.read_revision() == []
+        watcher.requests.put(None)
+
+
+def test_an_unread_watch_response_holds_only_references_and_is_aborted_after_compactions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(watches, "BYTES_AT_ONCE", 0)
+    monkeypatch.setattr(masses, "ENCODED_BYTES", 0)
+    with watch_bench.bench() as bench:
+        bench.apply(*(watch_bench.put(b"k%d" % number, VALUE) for number in range(3)))
+        client, messages = bench.open(), list[ChunkedMessage]()
+        monkeypatch.setattr(client.call, "send_in_parts", messages.append)
+        client.create(**ALL, prev_kv=True)
+        bench.apply(watch_bench.delete(**ALL))
+        bench.turns(20)
+        assert [(message.size_bytes > 3_000_000, message.held_bytes < 1_000) for message in messages] == [(True, True)]
+        bench.store.released_bytes += bench.store.quota_bytes + 1
+        bench.watching.tick(1)
+        with pytest.raises(GrpcError, match="timed out"):
+            messages[0].read_chunk()

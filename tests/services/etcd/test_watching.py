@@ -334,7 +334,8 @@ def test_the_end_of_the_watch_that_lagged_lets_progress_be_answered(bench: Bench
 
 
 def test_the_end_of_a_watch_that_was_given_up_lets_progress_be_answered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(masses, "MAX_BULLETIN_BYTES", 1_000)
+    monkeypatch.setattr(masses, "ENCODED_BYTES", 1_000)
+    monkeypatch.setattr(masses, "MAX_BODY_BYTES", 1_000)
     with open_bench(watch_step=50) as bench:
         bench.apply(puts_in_one_txn(*((b"%d" % number, b"") for number in range(2_000))))
         client = bench.open()

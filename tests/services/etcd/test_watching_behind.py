@@ -224,14 +224,15 @@ def test_a_revision_that_is_too_large_for_one_response_ends_the_watch_with_a_rea
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watches, "BYTES_AT_ONCE", 1_500_000)
-    monkeypatch.setattr(masses, "MAX_BULLETIN_BYTES", 1_500_000)
+    monkeypatch.setattr(masses, "ENCODED_BYTES", 1_500_000)
+    monkeypatch.setattr(masses, "MAX_BODY_BYTES", 1_500_000)
     client, other = bench.open(), bench.open()
     client.create(b"a", range_end=b"z")
     other.create(b"b")
     bench.apply(puts_in_one_txn(*((b"%c" % letter, bytes(1 << 20)) for letter in b"abc")))
     _, canceled = client.responses()
     assert (canceled.canceled, canceled.watch_id, canceled.compact_revision) == (True, 0, 0)
-    assert canceled.cancel_reason == "etcdserver: the events of one revision are too large to be told"
+    assert canceled.cancel_reason == watches.TOO_LARGE
     assert len(other.events()) == 1
     assert bench.watching.count() == 1
 

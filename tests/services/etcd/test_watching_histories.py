@@ -217,6 +217,8 @@ def test_each_watch_hears_its_slice_of_the_history_once_and_in_order(
         small.setattr(news, "HEAVY_STEPS", heavy_steps)
         small.setattr(watches, "STEPS_AT_ONCE", heavy_steps)
         small.setattr(masses, "GATHERED_STEPS", 1)
+        small.setattr(masses, "ENCODED_BYTES", 15 * heavy_steps)
+        small.setattr(masses, "PART_EVENTS", 2)
         small.setattr(groups, "MOVED_AT_ONCE", 1)
         run = Run(bench)
         run.watch(0, (b"b", b"c"), None, deletes=True)

@@ -63,6 +63,10 @@ class Call(Protocol):
         """One message of a streamed answer."""
         ...
 
+    def send_in_parts(self, message: ChunkedMessage) -> None:
+        """Like `send`, for a message of any size. Later messages and the status of the call follow it in order."""
+        ...
+
     def finish(self) -> None:
         """End a streamed answer with OK."""
         ...

@@ -85,6 +85,10 @@ class ServerCall:
         if self.connection is not None:
             self.connection.send(self, message)
 
+    def send_in_parts(self, message: ChunkedMessage) -> None:
+        if self.connection is not None:
+            self.connection.send_in_parts(self, message)
+
     def finish(self) -> None:
         if self.connection is not None:
             self.connection.finish(self)

@@ -436,17 +436,20 @@ class ServerConnection(asyncio.Protocol):
         self._end(call)
 
     def reply_in_parts(self, call: ServerCall, message: ChunkedMessage) -> None:
-        http2, stream_id, long_answers = self._http2, call.stream_id, self._long_answers
-        http2.send_headers(stream_id, RESPONSE_HEADERS, False)
-        http2.send_data(stream_id, PREFIX.pack(0, message.size_bytes), False)
-        before_bytes = long_answers.other_bytes
-        long_answers.add(stream_id, message)
-        self._unsent_bytes += long_answers.other_bytes - before_bytes
-        self._end(call)
+        self._queue_in_parts(call, message)
+        self.finish(call)
+
+    def _queue_in_parts(self, call: ServerCall, message: ChunkedMessage) -> None:
+        if not call.responding:
+            call.responding = True
+            self._http2.send_headers(call.stream_id, RESPONSE_HEADERS, False)
+        before_bytes = self._long_answers.other_bytes
+        self._long_answers.add(call.stream_id, message)
+        self._unsent_bytes += self._long_answers.other_bytes - before_bytes
 
     def fail(self, call: ServerCall, code: Code, message: str) -> None:
         block = trailers(code, message) if call.responding else only_trailers(code, message)
-        self._http2.send_headers(call.stream_id, block, True)
+        self._long_answers.end(call.stream_id, block)
         self._count_failure(call, code)
         self._end(call)
 
@@ -455,7 +458,7 @@ class ServerConnection(asyncio.Protocol):
             self._server.counters.calls_failed[code] += 1
 
     def finish(self, call: ServerCall) -> None:
-        self._http2.send_headers(call.stream_id, OK_TRAILERS if call.responding else ONLY_OK_TRAILERS, True)
+        self._long_answers.end(call.stream_id, OK_TRAILERS if call.responding else ONLY_OK_TRAILERS)
         self._end(call)
 
     def send(self, call: ServerCall, message: bytes) -> None:
@@ -463,13 +466,23 @@ class ServerConnection(asyncio.Protocol):
         if not call.responding:
             call.responding = True
             self._http2.send_headers(call.stream_id, RESPONSE_HEADERS, False)
-        self._http2.send_data(call.stream_id, encode_message(message), False)
+        data = encode_message(message)
+        if not (self._long_answers.count and self._long_answers.add_behind(call.stream_id, data)):
+            self._http2.send_data(call.stream_id, data, False)
         size = len(message) + PREFIX_BYTES
         if call.unsent_streamed_bytes > self._server.options.low_water_bytes:
             call.excess_bytes += size
             self._excess_bytes += size
         call.unsent_streamed_bytes += size
         self._unsent_bytes += size
+        if call not in self._starved:
+            self._sending[call] = None
+        self._schedule()
+
+    def send_in_parts(self, call: ServerCall, message: ChunkedMessage) -> None:
+        assert type(call.head.method) is Streaming, "a unary method answers by reply"
+        call.unsent_streamed_bytes += message.size_bytes + PREFIX_BYTES
+        self._queue_in_parts(call, message)
         if call not in self._starved:
             self._sending[call] = None
         self._schedule()
@@ -495,7 +508,7 @@ class ServerConnection(asyncio.Protocol):
     def expire(self, call: ServerCall) -> None:
         """Its deadline has passed."""
         block = (trailers if call.responding else only_trailers)(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-        self._http2.send_headers(call.stream_id, block, True)
+        self._long_answers.end(call.stream_id, block)
         self._count_failure(call, Code.DEADLINE_EXCEEDED)
         self._cancel(call)
 
@@ -576,8 +589,18 @@ class ServerConnection(asyncio.Protocol):
         # Streamed responses go first. A large response fills the socket at every flush, and would starve them.
         if self._holding_back:
             self._let_go_on()
-        if self._long_answers.send():
+        if self._long_answers.send(self._long_answer_done):
             self._schedule()
+
+    def _long_answer_done(self, stream_id: int, was_aborted: bool) -> None:
+        call = self._calls.get(stream_id)
+        if call is None:
+            return
+        if was_aborted:
+            self._cancel(call)
+        else:
+            self._starved.pop(call, None)
+            self._sending[call] = None
 
     def _give_credit(self) -> None:
         if self._credit_bytes:
@@ -640,6 +663,8 @@ class ServerConnection(asyncio.Protocol):
         if call.is_over:
             return
         queued_bytes = self._http2.queued_bytes(call.stream_id)
+        if self._long_answers.count:
+            queued_bytes += self._long_answers.queued_bytes(call.stream_id)
         call.unsent_streamed_bytes = queued_bytes
         if queued_bytes:
             self._starved[call] = None

@@ -139,6 +139,9 @@ class _Noted:
     def send(self, message: bytes) -> None:
         self._call.send(message)
 
+    def send_in_parts(self, message: ChunkedMessage) -> None:
+        self._call.send_in_parts(message)
+
     def finish(self) -> None:
         self._call.finish()
 

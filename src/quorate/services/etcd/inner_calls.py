@@ -22,6 +22,8 @@ from quorate.services.etcd import etcd_pb2 as pb
 from quorate.services.etcd.coroutines import LOW_WATER_BYTES, Failed, M
 
 WATCH: Final = "/etcdserverpb.Watch/Watch"
+MAX_RESPONSE_BYTES: Final = 32 << 20
+"""Limit for a watch response that the server itself decodes, which blocks the event loop."""
 
 
 class InnerClient:
@@ -104,6 +106,12 @@ class _Inner:
 
     def send(self, message: bytes) -> None:
         raise AssertionError("a unary method answers by reply")
+
+    def send_in_parts(self, message: ChunkedMessage) -> None:
+        if message.size_bytes > MAX_RESPONSE_BYTES:
+            self.fail(Code.UNKNOWN, "etcdserver: too many keys of this lock or election changed at once; try again")
+        else:
+            self.send(message.read_all())
 
     def finish(self) -> None:
         self.is_over = True

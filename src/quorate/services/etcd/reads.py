@@ -16,7 +16,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any, Final, TypeAlias
-from weakref import WeakKeyDictionary
 
 from quorate.net.grpc.calls import Call
 from quorate.net.grpc.chunked import ChunkedMessage
@@ -29,6 +28,7 @@ from quorate.services.etcd.pieces import PIECE
 from quorate.services.etcd.readings import Reading
 from quorate.services.etcd.results import Result
 from quorate.services.etcd.store import Store
+from quorate.services.etcd.unsent_responses import UnsentResponses
 from quorate.services.interface import Group
 
 ANSWERS_COST: Final = 2_000
@@ -97,8 +97,7 @@ class Reads:
         self._long = LongReads(self._end_long, self._puts_off)
         self._begun: dict[LongRead, tuple[Read, int | None]] = {}
         """Those in `_long`, as they came; and `Accounts.changes` when a user's right was looked at."""
-        self._sending: WeakKeyDictionary[ChunkedMessage, int] = WeakKeyDictionary()
-        """Responses that refer to stored versions -> `Store.released_bytes` when they were built."""
+        self._unsent = UnsentResponses(store)
         self._room = ANSWERS_COST
         """Left of this turn."""
         self._waiting_bytes = 0
@@ -291,18 +290,8 @@ class Reads:
             call.fail(*EtcdError.ANSWER_TOO_LARGE.value)
             return
         message = ChunkedMessage([self._header.write(revision), *reading.parts])
-        if message.size_bytes > message.held_bytes:
-            self._sending[message] = self._store.released_bytes
+        self._unsent.add(message)
         call.reply_in_parts(message)
-
-    def _abort_outdated_responses(self) -> None:
-        """Bound the memory of compacted versions that only unsent responses still refer to, by the quota."""
-        oldest = self._store.released_bytes - self._store.quota_bytes
-        for message, released_bytes in list(self._sending.items()):
-            if released_bytes >= oldest:
-                return
-            message.abort(*EtcdError.TIMEOUT.value)
-            del self._sending[message]
 
     # --- time, and ends ------------------------------------------------------------------------
 
@@ -323,7 +312,7 @@ class Reads:
         self._ready = OrderedDict((peer, waiting) for peer, waiting in self._ready.items() if waiting)
         self._failed = [round_ for round_ in self._failed if round_.reads]
         self._long.tick(now_ms)
-        self._abort_outdated_responses()
+        self._unsent.abort_outdated()
         for call, (read, deadline_ms) in list(self._unread.items()):
             if call.is_over or deadline_ms <= now_ms:
                 del self._unread[call]

@@ -52,7 +52,7 @@ class HttpCall:
         self.reply_in_parts(ChunkedMessage((message,)))
 
     def reply_in_parts(self, message: ChunkedMessage) -> None:
-        self._put(message)
+        self.send_in_parts(message)
         self.finish()
 
     def fail(self, code: Code, message: str) -> None:
@@ -61,9 +61,9 @@ class HttpCall:
             self._end()
 
     def send(self, message: bytes) -> None:
-        self._put(ChunkedMessage((message,)))
+        self.send_in_parts(ChunkedMessage((message,)))
 
-    def _put(self, message: ChunkedMessage) -> None:
+    def send_in_parts(self, message: ChunkedMessage) -> None:
         if not self.is_over:
             self._messages.append(message)
             self._unsent_bytes += message.held_bytes

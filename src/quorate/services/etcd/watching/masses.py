@@ -8,12 +8,15 @@ no client has room for them.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Generator, Iterator
-from itertools import accumulate, islice
+from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
+from itertools import accumulate, islice, repeat
 from operator import attrgetter, le
 from typing import Final
 
+from quorate.net.grpc.chunked import CHUNK_BYTES, DeferredPart
 from quorate.services.etcd.header import HeaderWriter
+from quorate.services.etcd.long_reads import MAX_BODY_BYTES
 from quorate.services.etcd.options import EtcdOptions
 from quorate.services.etcd.store import Compacted, Store
 from quorate.services.etcd.versions import Version
@@ -22,7 +25,7 @@ from quorate.services.etcd.watching.index import NO_END, SINGLE
 from quorate.services.etcd.watching.news import Event
 from quorate.services.etcd.watching.responses import encode_event
 from quorate.services.etcd.watching.stream import WatchStream
-from quorate.services.etcd.watching.telling import Bulletin, Teller, first_response
+from quorate.services.etcd.watching.telling import Bulletin, DeferredBulletin, Teller, first_response
 
 GATHERED_STEPS: Final = 4
 """Changes of further revisions are gathered for so many steps."""
@@ -30,8 +33,10 @@ GATHERED_BYTES: Final = 4 << 20
 """No further revision is gathered once the keys and values reach this size, so that other groups get their turn."""
 STEP_BYTES: Final = 4 << 20
 """Copied in a step."""
-MAX_BULLETIN_BYTES: Final = 32 << 20
-"""Limit for the events of a single revision, in one response or in fragments."""
+ENCODED_BYTES: Final = 32 << 20
+"""The events of a larger revision are only measured here, and are encoded as each client reads them."""
+PART_EVENTS: Final = 250
+"""The most events in a deferred part: about half a millisecond of encoding."""
 TOPIC_STEPS: Final = 4
 _mod_revision: Final = attrgetter("mod_revision")
 
@@ -99,7 +104,7 @@ class Masses:
         wait: Callable[[Watch, int], None],
         give_up: Callable[[Watch], None],
     ) -> None:
-        """`wait` as for `Teller`; `give_up` ends a watch whose events come to more than MAX_BULLETIN_BYTES."""
+        """`wait` as for `Teller`; `give_up` ends a watch whose response is too large for a gRPC message."""
         self._store = store
         self._header = header
         self._teller = teller
@@ -170,14 +175,14 @@ class Masses:
         left: dict[WatchStream, list[Watch]] = {}
         for watch in topic.watches:
             left.setdefault(watch.stream, []).append(watch)
-        bulletin: Bulletin | None = None
+        bulletin: Bulletin | DeferredBulletin | None = None
         for _ in range(self._max_rounds):
             ready = [watches for watches in left.values() if self._teller.has_room(watches[-1])]
             if not ready:
                 break
             if bulletin is None:
                 bulletin = yield from self._write(topic.subject, versions, revision)
-                if len(bulletin.response) > STEP_BYTES:
+                if bulletin.size_bytes > STEP_BYTES:
                     yield
                 self._teller.begin_turn()
             for watches in ready:
@@ -193,19 +198,23 @@ class Masses:
                     self._wait(watch, cursor)
                 if self._is_spent(1):
                     yield
-        return 0 if bulletin is None else len(bulletin.events)
+        return 0 if bulletin is None else bulletin.count
 
-    def _tell_some(self, group: Group, watches: list[Watch], bulletin: Bulletin, cursor: int) -> Iterator[None]:
+    def _tell_some(
+        self, group: Group, watches: list[Watch], bulletin: Bulletin | DeferredBulletin, cursor: int
+    ) -> Iterator[None]:
         """Those of one stream for which there is room."""
-        steps = 1 + len(bulletin.response) * self._max_steps // STEP_BYTES
+        steps = 1 + bulletin.size_bytes * self._max_steps // STEP_BYTES
         while watches and self._teller.has_room(watches[-1]):
             watch = watches.pop()
             if watch.group is not group:
                 continue  # It has ended meanwhile.
-            if len(bulletin.response) > MAX_BULLETIN_BYTES:
-                self._give_up(watch)
-            else:
+            if isinstance(bulletin, Bulletin):
                 self._teller.tell(watch, bulletin, cursor)
+            elif watch.may_split or bulletin.size_bytes <= MAX_BODY_BYTES or watch.start > bulletin.revision:
+                self._teller.tell_deferred(watch, bulletin)
+            else:
+                self._give_up(watch)
             if self._is_spent(steps):
                 yield
                 self._teller.begin_turn()
@@ -218,21 +227,66 @@ class Masses:
         self._spent = 0
         return True
 
-    def _write(self, subject: Subject, versions: list[Version], revision: int) -> Generator[None, None, Bulletin]:
-        """Encode the first response of these changes.  It is incomplete if it exceeds MAX_BULLETIN_BYTES."""
+    def _write(
+        self, subject: Subject, versions: list[Version], revision: int
+    ) -> Generator[None, None, Bulletin | DeferredBulletin]:
+        """Encode the first response of these changes."""
         events: list[Event] = []
         size_bytes = step_bytes = 0
         for number, version in enumerate(versions, 1):
-            has_previous = subject.wants_previous and version.version != 1
-            event = encode_event(version, self._store.version_before(version) if has_previous else None)
+            event = encode_event(version, self._previous(subject, version))
             events.append((version.mod_revision, event))
             size_bytes += len(event)
             step_bytes += len(event)
             is_first_revision = version.mod_revision == events[0][0]
-            if size_bytes > (MAX_BULLETIN_BYTES if is_first_revision else self._response_bytes):
+            if is_first_revision and size_bytes > ENCODED_BYTES:
+                events.clear()
+                return (yield from self._measure(subject, versions, revision))
+            if not is_first_revision and size_bytes > self._response_bytes:
                 break
             if number % self._max_steps == 0 or step_bytes > STEP_BYTES:
                 step_bytes = 0
                 yield
         part = first_response(events, self._response_bytes)
         return Bulletin(self._header.write(revision if len(part) == len(versions) else part[-1][0]), part)
+
+    def _measure(
+        self, subject: Subject, versions: list[Version], revision: int
+    ) -> Generator[None, None, DeferredBulletin]:
+        """Divide the first revision of these changes into parts that hold only references to the stored versions."""
+        first_revision = versions[0].mod_revision
+        count = bisect_right(versions, first_revision, key=_mod_revision)
+        parts: list[DeferredPart] = []
+        batch: list[Version] = []
+        previous: list[Version | None] = []
+        part_bytes = step_bytes = 0
+        for number, version in enumerate(islice(versions, count), 1):
+            before = self._previous(subject, version)
+            size_bytes = len(encode_event(version, before))
+            if batch and (part_bytes + size_bytes > CHUNK_BYTES or len(batch) == PART_EVENTS):
+                parts.append(_defer(batch, previous, part_bytes))
+                batch, previous, part_bytes = [], [], 0
+            batch.append(version)
+            if subject.wants_previous:
+                previous.append(before)
+            part_bytes += size_bytes
+            step_bytes += size_bytes
+            if number % self._max_steps == 0 or step_bytes > STEP_BYTES:
+                step_bytes = 0
+                yield
+        parts.append(_defer(batch, previous, part_bytes))
+        header = self._header.write(revision if count == len(versions) else first_revision)
+        return DeferredBulletin(header, first_revision, parts, count)
+
+    def _previous(self, subject: Subject, version: Version) -> Version | None:
+        """Return the `prev_kv` of an event."""
+        return self._store.version_before(version) if subject.wants_previous and version.version != 1 else None
+
+
+def _defer(versions: list[Version], previous: list[Version | None], size_bytes: int) -> DeferredPart:
+    encode = partial(_encode_events, tuple(versions), tuple(previous))
+    return DeferredPart(encode, size_bytes, len(versions) + len(previous))
+
+
+def _encode_events(versions: Sequence[Version], previous: Sequence[Version | None]) -> bytes:
+    return b"".join(map(encode_event, versions, previous or repeat(None)))

@@ -6,11 +6,13 @@ common comes first, and each adds its own id to it with one copy.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import Final
+from collections.abc import Sequence, Sized
+from typing import Final, TypeVar
 
 from quorate.services.etcd.encoding import bytes_field, integer_field, varint
 from quorate.services.etcd.versions import Version, encode_key_value
+
+P = TypeVar("P", bound=Sized)
 
 _CREATED: Final = integer_field(3, 1)
 _CANCELED: Final = integer_field(4, 1)
@@ -64,19 +66,18 @@ def encode_event(version: Version, before: Version | None) -> bytes:
     return _EVENTS + varint(len(event)) + event
 
 
-def fragments(header_and_id: bytes, events: Sequence[bytes], max_bytes: int) -> Iterator[bytes]:
-    """The responses that hold these events: each smaller than `max_bytes` where it holds more than one event."""
+def fragments(header_and_id: bytes, events: Sequence[P], max_bytes: int) -> list[list[P | bytes]]:
+    """Return the parts of each response for these events. A response of several parts is smaller than `max_bytes`."""
     if len(header_and_id) + sum(map(len, events)) < max_bytes:
-        yield b"".join((header_and_id, *events))
-        return
+        return [[header_and_id, *events]]
     head = header_and_id + _MORE_FRAGMENTS
-    held: list[bytes] = []
+    result: list[list[P | bytes]] = [[head]]
     size_bytes = len(head)
     for event in events:
-        if held and size_bytes + len(event) >= max_bytes:
-            yield b"".join((head, *held))
-            held.clear()
+        if len(result[-1]) > 1 and size_bytes + len(event) >= max_bytes:
+            result.append([head])
             size_bytes = len(head)
-        held.append(event)
+        result[-1].append(event)
         size_bytes += len(event)
-    yield b"".join((header_and_id, *held))
+    result[-1][0] = header_and_id
+    return result

@@ -13,11 +13,15 @@ from operator import itemgetter
 from typing import Final
 
 from quorate.net.grpc.calls import ServerOptions
+from quorate.net.grpc.chunked import ChunkedMessage, DeferredPart, Part
+from quorate.services.etcd.unsent_responses import UnsentResponses
 from quorate.services.etcd.watching import responses
 from quorate.services.etcd.watching.groups import Watch
 from quorate.services.etcd.watching.news import Event
 
 LOW_WATER_BYTES: Final = ServerOptions().low_water_bytes
+LARGE_BYTES: Final = 1 << 20
+"""A larger response is sent in parts, so that the server does not count it as output that ignores backpressure."""
 _revision: Final = itemgetter(0)
 
 
@@ -38,7 +42,7 @@ class Bulletin:
     """What the watches of a topic are sent.  No event up to the header's revision may follow: etcd's `grpc-proxy` would
     drop it."""
 
-    __slots__ = ("encoded", "events", "first_revision", "header", "response")
+    __slots__ = ("count", "encoded", "events", "first_revision", "header", "response", "size_bytes")
 
     def __init__(self, header: bytes, events: Sequence[Event]) -> None:
         """At least one event."""
@@ -47,13 +51,32 @@ class Bulletin:
         self.first_revision = events[0][0]
         self.encoded = [event for _, event in events]
         self.response = b"".join((header, *self.encoded))
+        self.count = len(events)
+        self.size_bytes = len(self.response)
+
+
+class DeferredBulletin:
+    """The events of one large revision. Each watch encodes them as its client reads."""
+
+    __slots__ = ("count", "header", "parts", "revision", "size_bytes")
+
+    def __init__(self, header: bytes, revision: int, parts: Sequence[DeferredPart], count: int) -> None:
+        self.header = header
+        self.revision = revision
+        self.parts = parts
+        self.count = count
+        """The number of events."""
+        self.size_bytes = len(header) + sum(map(len, parts))
 
 
 class Teller:
-    def __init__(self, max_response_bytes: int, turn_bytes: int, wait: Callable[[Watch, int], None]) -> None:
+    def __init__(
+        self, max_response_bytes: int, turn_bytes: int, unsent: UnsentResponses, wait: Callable[[Watch, int], None]
+    ) -> None:
         """`wait(watch, revision)`: it has to be told of all from there on later, because its client does not read."""
         self._max_response_bytes = max_response_bytes
         self._turn_bytes = turn_bytes
+        self._unsent = unsent
         self._wait = wait
         self._turn = 0
 
@@ -78,6 +101,8 @@ class Teller:
             self._wait(watch, cursor)
         elif watch.may_split:
             self._send_split(watch, bulletin.header, bulletin.encoded)
+        elif len(bulletin.response) > LARGE_BYTES:
+            self._send_in_parts(watch, (bulletin.response, watch.id_field))
         else:
             # The hot path: what `_send` does.
             response = bulletin.response + watch.id_field
@@ -97,12 +122,37 @@ class Teller:
         else:
             self._send(watch, b"".join((bulletin.header, watch.id_field, *encoded)))
 
+    def tell_deferred(self, watch: Watch, bulletin: DeferredBulletin) -> None:
+        """Send a large revision to a watch that has room for it."""
+        if watch.start > bulletin.revision:
+            return
+        head = bulletin.header + watch.id_field
+        if watch.may_split:
+            for fragment in responses.fragments(head, bulletin.parts, self._max_response_bytes):
+                self._send_in_parts(watch, fragment)
+        else:
+            self._send_in_parts(watch, (head, *bulletin.parts))
+
     def _send_split(self, watch: Watch, header: bytes, events: list[bytes]) -> None:
         """All or nothing: a client whose watch starts anew after a fragment would see it twice."""
-        for fragment in responses.fragments(header + watch.id_field, events, self._max_response_bytes):
-            self._send(watch, fragment)
+        fragments = responses.fragments(header + watch.id_field, events, self._max_response_bytes)
+        if len(fragments) == 1:
+            self._send(watch, b"".join(fragments[0]))
+            return
+        for fragment in fragments:
+            self._send_in_parts(watch, (b"".join(fragment),))
 
     def _send(self, watch: Watch, response: bytes) -> None:
+        if len(response) > LARGE_BYTES:
+            self._send_in_parts(watch, (response,))
+            return
         watch.was_told = True
         watch.stream.room -= len(response)
         watch.stream.call.send(response)
+
+    def _send_in_parts(self, watch: Watch, parts: Sequence[Part]) -> None:
+        message = ChunkedMessage(parts)
+        self._unsent.add(message)
+        watch.was_told = True
+        watch.stream.room -= message.size_bytes
+        watch.stream.call.send_in_parts(message)

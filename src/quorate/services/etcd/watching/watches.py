@@ -39,6 +39,7 @@ from quorate.services.etcd.errors import EtcdError, Refusal
 from quorate.services.etcd.header import HeaderWriter
 from quorate.services.etcd.options import EtcdOptions
 from quorate.services.etcd.store import Store
+from quorate.services.etcd.unsent_responses import UnsentResponses
 from quorate.services.etcd.watching import responses, telling
 from quorate.services.etcd.watching.groups import Group, Subject, Watch
 from quorate.services.etcd.watching.laggards import Laggards, common_start
@@ -53,7 +54,7 @@ FRAGMENT_OVERHEAD_BYTES: Final = 512 << 10
 STEPS_AT_ONCE: Final = 4
 """A batch is told at once where it has as many changes and responses as so many steps of catching up, or fewer."""
 BYTES_AT_ONCE: Final = 32 << 20
-TOO_LARGE: Final = "etcdserver: the events of one revision are too large to be told"
+TOO_LARGE: Final = "etcdserver: the events of one revision exceed the 4 GiB limit of gRPC; watch with fragment=true"
 
 
 class Watching:
@@ -70,7 +71,9 @@ class Watching:
         self._max_steps = options.watch_step
         self._step_delay_s = options.watch_step_delay_ms / 1000
         self._response_bytes = options.watch_response_bytes
-        self._teller = Teller(options.max_request_bytes + FRAGMENT_OVERHEAD_BYTES, options.watch_turn_bytes, self._wait)
+        self._unsent = UnsentResponses(store)
+        fragment_bytes = options.max_request_bytes + FRAGMENT_OVERHEAD_BYTES
+        self._teller = Teller(fragment_bytes, options.watch_turn_bytes, self._unsent, self._wait)
         self._masses = Masses(store, header, self._teller, options, self._wait, self._give_up)
         self._memory = Memory()
         self._synced = Group(store.revision + 1)
@@ -165,6 +168,7 @@ class Watching:
     def tick(self, now_ms: int) -> None:
         """Called about every 50 ms: tells idle watches of progress, so many at a time."""
         self._now_ms = now_ms
+        self._unsent.abort_outdated()
         for watch, due_ms in list(islice(self._progress.items(), self._max_steps)):
             if due_ms > now_ms:
                 break
