@@ -80,6 +80,33 @@ def test_requests_that_are_sent_ahead_are_answered_in_their_order() -> None:
     assert places == sorted(places) and back.count("HTTP/1.1 200") == 5
 
 
+def test_pipelined_head_request_with_an_unknown_version_is_refused() -> None:
+    back, _ = said_to(b"GET /1 HTTP/1.1\r\nHost: x\r\n\r\nHEAD /2 HTTP/2.0\r\nHost: x\r\n\r\n")
+    assert "HTTP/1.1 200" in back and "HTTP/1.1 400" in back
+
+
+def test_request_timeout_on_a_closing_connection_aborts_it() -> None:
+    """The client has half-closed and does not read, so the transport cannot finish closing."""
+
+    async def exchange() -> None:
+        server = HttpServer(answer, OPTIONS)
+        await server.start("127.0.0.1", 80)
+        _, writer = await asyncio.open_connection("127.0.0.1", 80)
+        writer.write(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n")
+        await asyncio.sleep(1)
+        (connection,) = server.connections
+        assert connection._transport is not None
+        connection._transport.write(bytes(20_000_000))
+        connection._transport.close()
+        await asyncio.sleep(OPTIONS.request_s)
+        assert not server.connections
+        writer.close()
+        await server.stop()
+
+    simulation = Simulation()
+    simulation.run(simulation.boot("10.0.0.1"), exchange())
+
+
 def test_an_answer_that_is_told_later_lets_the_next_request_in() -> None:
     plain = b"POST /coming HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n"
     pieces = (plain + b"hi", b"GET /ahead HTTP/1.1\r\nHost: x\r\n\r\n", plain, b"ho")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -11,6 +12,9 @@ from pathlib import Path
 
 import pytest
 import uvloop
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA384
+from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
 from quorate.certificates import Authority
 from quorate.holders import Holder
@@ -177,5 +181,39 @@ def test_whose_authority_is_withdrawn_is_closed(folder: Path, within: Callable[[
                 assert await reader.read(100) == b""
                 raise ConnectionResetError
             writer.close()
+
+    within(visit())
+
+
+def first_record(key_log: Path, content: bytes) -> bytes:
+    """Encrypt the client's first record after a TLS 1.3 handshake with AES-256-GCM (RFC 8446, sections 5.2 and 7.3)."""
+    secret = bytes.fromhex(key_log.read_text().split("CLIENT_TRAFFIC_SECRET_0")[1].split()[1])
+
+    def expand(label: bytes, size: int) -> bytes:
+        return HKDFExpand(SHA384(), size, bytes((0, size, 6 + len(label))) + b"tls13 " + label + b"\0").derive(secret)
+
+    header = b"\x17\x03\x03" + (len(content) + 16).to_bytes(2, "big")
+    return header + AESGCM(expand(b"key", 32)).encrypt(expand(b"iv", 12), content, header)
+
+
+def test_write_after_an_incomplete_handshake_message_closes_the_connection(
+    folder: Path, tmp_path: Path, within: Callable[[Awaitable[None]], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """OpenSSL refuses to write until the message is complete. That error must not reach the writer's callback."""
+    transports: list[asyncio.Transport] = []
+    monkeypatch.setattr(Repeater, "connection_made", lambda _, transport: transports.append(transport))
+    context = as_ann(folder)
+    context.keylog_filename = str(tmp_path / "keys")
+
+    async def visit() -> None:
+        async with serving(credentials(folder)) as (port, _):
+            _, writer = await asyncio.open_connection(HOST, port, ssl=context)
+            await until(lambda: bool(transports))
+            key_update_without_body = b"\x18\0\0\x01" + b"\x16"
+            os.write(writer.get_extra_info("socket").fileno(), first_record(tmp_path / "keys", key_update_without_body))
+            while not transports[0].is_closing():
+                await asyncio.sleep(0.01)
+                transports[0].write(b"x")
+            writer.transport.abort()
 
     within(visit())

@@ -109,7 +109,7 @@ class _Wire(asyncio.Protocol):
         self._leave_entrance()
         self._entrance.turns.forget(self)
         self._entrance.certified.pop(self, None)
-        # The connection above refers to this one, and a node frees no old cycles (`quorate.node.collector`).
+        # The connection above refers to this one, and a node frees old cycles only rarely (`quorate.node.collector`).
         above, self._above = self._above, None
         if above is not None:
             above.connection_lost(exc)
@@ -215,8 +215,13 @@ class _Wire(asyncio.Protocol):
     def encrypt(self, data: bytes | bytearray | memoryview) -> None:
         assert self._tls is not None
         rest = memoryview(data)
-        while rest:
-            rest = rest[self._tls.write(rest) :]
+        try:
+            while rest:
+                rest = rest[self._tls.write(rest) :]
+        except ssl.SSLError as error:
+            # For example, the client has sent only the start of a post-handshake message.
+            self.give_up(f"cannot write: {error}")
+            return
         self.send()
 
     def end(self) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, cast
 
 from quorate.net.accepting import listen
+from quorate.net.containment import report_contained
 from quorate.net.credentials import Credentials
 from quorate.net.grpc.calls import Method, ServerOptions
 from quorate.net.grpc.deadlines import Deadlines
@@ -268,19 +269,19 @@ class GrpcServer:
     def _flush(self) -> None:
         connections, self._scheduled = self._scheduled, []
         self.inflated_bytes = 0
-        flushed = 0
         clock = self.turns.clock
         until_s = clock() + FLUSH_S
-        try:
-            for connection in connections:
-                flushed += 1
+        for flushed, connection in enumerate(connections, 1):
+            try:
                 connection.flush()
-                if clock() > until_s:
-                    break
-        finally:
-            # In the next turn.  And a service's mistake with one client must not silence the others.
-            for connection in connections[flushed:]:
-                self.schedule(connection)
+            except Exception as error:
+                # A flush also dispatches the requests that this connection has queued.
+                connection.abort()
+                report_contained(error)
+            if clock() > until_s:
+                for remaining in connections[flushed:]:
+                    self.schedule(remaining)
+                return
 
     def _look_after(self) -> None:
         now_s = self._loop.time()

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 import h11
 
+from quorate.net.containment import report_contained
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS, Answer, Coming, Reply, Request, Stream, text_answer
 from quorate.net.http1.plain import PlainReader, write_plain
 from quorate.net.principal import ANYBODY, Principal, principal_of
@@ -216,10 +217,10 @@ class HttpConnection(asyncio.Protocol):
             if event is h11.NEED_DATA or event is h11.PAUSED:
                 return
             if isinstance(event, h11.Request):
+                self._request = event  # Also for a refusal: the response to HEAD has no body.
                 if event.http_version not in (b"1.0", b"1.1"):
                     self._send(text_answer("HTTP/1.1 is spoken here\n", HTTPStatus.BAD_REQUEST))
                     return
-                self._request = event
                 self._set_deadline(self._options.request_s, self._timed_out)
                 if self._http.they_are_waiting_for_100_continue:
                     if int(dict(event.headers).get(b"content-length", 0)) > self._options.max_body_bytes:
@@ -329,6 +330,10 @@ class HttpConnection(asyncio.Protocol):
                 self._next()
 
     def _timed_out(self) -> None:
+        assert self._transport is not None
+        if self._transport.is_closing():  # It waits for a client that does not read the previous response.
+            self._transport.abort()
+            return
         late = f"no whole request came within {self._options.request_s:.0f} s\n"
         self._send(text_answer(late, HTTPStatus.REQUEST_TIMEOUT))
 
@@ -395,7 +400,11 @@ class HttpConnection(asyncio.Protocol):
 
     def _next(self) -> None:
         """It is the turn of what the client has sent ahead, if the node's time for clients allows it."""
-        self.data_received(b"")
+        try:
+            self.data_received(b"")
+        except Exception as error:
+            self.abort()
+            report_contained(error)
 
     def _close(self) -> None:
         """Close once all is sent, and in any case after a while: a client that reads nothing holds no connection."""
@@ -427,7 +436,11 @@ class HttpConnection(asyncio.Protocol):
             self._timer = loop.call_at(self._rings_s, self._rang)
         else:
             self._then = None
-            then()
+            try:
+                then()
+            except Exception as error:
+                self.abort()
+                report_contained(error)
 
     def _make_request(self, event: h11.Request) -> Request:
         headers: dict[str, str] = {}

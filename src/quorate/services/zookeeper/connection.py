@@ -25,6 +25,7 @@ from functools import partial
 from struct import Struct
 from typing import TYPE_CHECKING, Final, cast
 
+from quorate.net.containment import report_contained
 from quorate.net.principal import ANYBODY, OBSERVER_DENIED, principal_of
 from quorate.services.interface import LARGE_COMMAND_BYTES
 from quorate.services.steps import Steps
@@ -566,7 +567,12 @@ class Connection(asyncio.Protocol):
             size = max(self.needed_bytes, BACKLOG_BYTES)
             data = bytes(self.backlog[:size])
             del self.backlog[:size]
-            self._parse(data)
+            try:
+                self._parse(data)
+            except Exception as error:
+                self.abort()
+                report_contained(error)
+                return
             if len(self.backlog) >= max(self.needed_bytes, 1) and not self.stalled and self.is_served():
                 # Others have their turn first.
                 self.stalled |= Stall.MORE

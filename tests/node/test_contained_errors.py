@@ -1,0 +1,64 @@
+"""A bug that one client's request triggers closes that connection, also when the request was queued first.
+
+Leaving `with Server()` raises NodeStopped if the node has failed.
+"""
+
+from __future__ import annotations
+
+import gzip
+import socket
+import struct
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from quorate.net.grpc.framing import PREFIX
+from quorate.net.grpc.server import GrpcServer
+from quorate.net.grpc.server_connection import ServerConnection
+from quorate.net.http1.connection import HttpConnection
+from quorate.net.http2.headers import encode
+from quorate.services.zookeeper.connection import Connection
+from quorate.testing.server import Server
+
+
+def frame(kind: int, flags: int, stream_id: int, body: bytes) -> bytes:
+    return struct.pack(">IBI", len(body) << 8 | kind, flags, stream_id) + body
+
+
+def raise_bug(*arguments: Any) -> None:
+    raise ValueError("a bug")
+
+
+def send_until_closed(address: str, data: bytes) -> None:
+    host, _, port = address.rpartition(":")
+    with socket.create_connection((host, int(port)), timeout=10) as connection, suppress(ConnectionResetError):
+        connection.sendall(data)
+        while connection.recv(65_536):
+            pass
+
+
+def test_pipelined_http_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(HttpConnection, "_refuse_body", raise_bug)
+    first = b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n"
+    second = b"POST / HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 999999999\r\n\r\n"
+    with Server() as server:
+        send_until_closed(server.address, first + second)
+
+
+def test_postponed_grpc_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(GrpcServer, "is_full", True)
+    monkeypatch.setattr(ServerConnection, "_decode_postponed", raise_bug)
+    fields = {":method": "POST", ":scheme": "http", ":path": "/etcdserverpb.KV/Range", ":authority": "x"}
+    fields |= {"content-type": "application/grpc", "te": "trailers", "grpc-encoding": "gzip"}
+    message = gzip.compress(b"")
+    data = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0, b"") + frame(1, 4, 1, encode([*fields.items()]))
+    with Server() as server:
+        send_until_closed(server.address, data + frame(0, 1, 1, PREFIX.pack(1, len(message)) + message))
+
+
+def test_pipelined_zookeeper_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Connection, "_answer", raise_bug)
+    connect = struct.pack(">iiqiqi16s", 44, 0, 0, 30_000, 0, 16, b"")
+    with Server() as server:
+        send_until_closed(server.zookeeper, connect + struct.pack(">iii", 8, 1, 3))
