@@ -16,7 +16,8 @@ import msgspec
 from quorate import __version__
 
 OLDEST: Final = 3
-NEWEST: Final = 3
+NEWEST: Final = 4
+"""docs/upgrades.md lists what each format adds."""
 
 FIRST: Final = 3
 """Of entries, snapshots and peers that do not say it."""
@@ -29,7 +30,9 @@ class UnknownFormat(Exception):
 def check(what: str, found: int, *known: int) -> None:
     """Raises UnknownFormat that says what to do, unless the format of `what` is a known one."""
     if found not in known:
-        listed = f"format {known[0]}" if len(known) == 1 else f"formats {' and '.join(map(str, known))}"
+        listed = (
+            f"format {known[0]}" if len(known) == 1 else f"formats {', '.join(map(str, known[:-1]))} and {known[-1]}"
+        )
         raise UnknownFormat(
             f"{what} has format {found}, and Quorate {__version__} reads {listed}. Nothing was changed: use "
             f"{'the newer release again' if found > max(known) else 'an older release first'} (docs/upgrades.md)"

@@ -24,6 +24,7 @@ from quorate.consensus.zab import hard_state as zab
 from quorate.node.snapshot_header import GroupSlice, decode_header
 from quorate.node.wire import Batch, Payload, PayloadCodec
 from quorate.objects.kinds import kind_of
+from quorate.objects.messages import without_shared_positions
 from quorate.services.cluster import commands as cluster_commands
 from quorate.services.cluster import store as cluster_store
 from quorate.services.etcd import snapshot as etcd_snapshot
@@ -118,7 +119,7 @@ def read_snapshot_file(data: bytes, version: int) -> object:
 
 
 def write_backup(version: int) -> bytes:
-    disk, encoder = MemoryDisk(), backup.BackupEncoder()
+    disk, encoder = MemoryDisk(), backup.BackupEncoder(version)
     info = asyncio.run(create_snapshot(disk))
     start = encoder.begin(backup.BackupHeader(NOW_MS, "0.1.0", "lab", "c" * 32, "raft", b"members"))
     return b"".join([start, *encoder.snapshot(info, disk.open(info.path)), encoder.finish()])
@@ -180,7 +181,8 @@ class Crate(quorate.Object):
 
 
 def write_object_state(version: int) -> bytes:
-    return kind_of(Crate).write(kind_of(Crate).create("key", {"values": sample_values()}))
+    state = kind_of(Crate).write(kind_of(Crate).create("key", {"values": sample_values()}))
+    return state if version >= 4 else without_shared_positions(state)
 
 
 def read_object_state(data: bytes, version: int) -> object:

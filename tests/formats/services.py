@@ -26,6 +26,7 @@ from quorate.services.etcd import etcd_pb2 as pb
 from quorate.services.etcd.auth import accounts
 from quorate.services.etcd.store import Store as EtcdStore
 from quorate.services.objects.commands import (
+    Command,
     Commit,
     EnableOutbound,
     Postpone,
@@ -221,17 +222,20 @@ def objects_commands(version: int) -> list[bytes]:
     problem = Problem("object_error", "SoldOut", "no pears", b"{}")
     failure = (answer_key(f"{NOW_MS}-request2"), msgspec.msgpack.encode(Told(b"", problem, 13)))
     first = Commit(((apples, 0),), ((apples, b"10"), (pears, b"20")), (success,), (call, post, post))
-    commands = [
+    commands: list[Command] = [
         first,
         first,
         Commit(((apples, 0),)),
         Commit(((pears, commit_id(*success)),), ((pears, None),), (failure,), done=(f"{NOW_MS}-00000001.2",)),
         Postpone(f"{NOW_MS}-00000001.1", NOW_MS + 9),
-        Sweep(0, NOW_MS - 1),
-        Commit((), (), ((answer_key("opaque"), success[1]),), (Task(timer, apples), Task(timer, pears))),
-        Commit((), deleted=(pears,)),
-        EnableOutbound(),
     ]
+    if version >= 4:
+        commands += [
+            Sweep(0, NOW_MS - 1),
+            Commit((), (), ((answer_key("opaque"), success[1]),), (Task(timer, apples), Task(timer, pears))),
+            Commit((), deleted=(pears,)),
+            EnableOutbound(),
+        ]
     return [msgspec.msgpack.encode(command) for command in commands]
 
 

@@ -8,10 +8,12 @@ import msgspec
 import pytest
 
 from quorate.formats import NEWEST, OLDEST
-from quorate.services.objects.store import Store
-from tests.formats.catalog import FORMATS, GOLDEN, SCHEMA, golden_file, schema
+from quorate.objects.messages import Later, ObjectName
+from quorate.services.objects.commands import Commit, EnableOutbound, Sweep, Task, answer_key, object_key
+from quorate.services.objects.store import NotTaken, Store, Why
+from tests.formats.catalog import FORMATS, SCHEMA, golden_file, schema
 from tests.formats.services import NOW_MS
-from tests.services.objects.test_store import restored
+from tests.services.objects.test_store import apply, restored
 
 HOW = (
     "an on-disk format changed. Raise formats.NEWEST, use the change only from that version on, and run "
@@ -49,18 +51,25 @@ def test_stored_types_match_the_golden_schema() -> None:
     assert schema() == golden(SCHEMA, NEWEST).read_text(), HOW
 
 
-@pytest.mark.parametrize("name", ["objects_commands", "objects_snapshot", "object_state"])
-def test_file_of_an_earlier_build_loads_with_the_same_content(name: str) -> None:
-    """These files were written in format 3 before version 2 of the objects snapshot. Never regenerate them."""
-    content = FORMATS[name].describe((GOLDEN / "earlier" / f"{name}.bin").read_bytes(), 3)
-    assert content == (GOLDEN / "earlier" / f"{name}.txt").read_text(), HOW
-
-
-def test_earlier_objects_log_and_snapshot_give_the_same_checksums() -> None:
+def test_objects_log_and_snapshot_of_format_3_give_the_same_checksums() -> None:
     commands, slices = (
-        msgspec.msgpack.decode((GOLDEN / "earlier" / f"objects_{name}.bin").read_bytes())
-        for name in ("commands", "snapshot")
+        msgspec.msgpack.decode(golden(f"objects_{name}.bin", 3).read_bytes()) for name in ("commands", "snapshot")
     )
     replayed, loaded = Store(), restored(slices)
     replayed.apply(commands, NOW_MS)
     assert [*map(replayed.checksum, loaded.parts())] == [*map(loaded.checksum, loaded.parts())]
+
+
+def test_objects_store_in_format_3_ignores_what_format_4_adds() -> None:
+    """The previous release skips unknown commands and fields, so this one must do the same."""
+    apples = object_key(ObjectName("stock", "apples"))
+    call = Later(NOW_MS + 7, "/stock/apples/rot", b"{}")
+    opaque = answer_key("opaque")
+    store, expected = Store(), Store()
+    apply(expected, Commit((), tasks=(Task(call, apples),)), Commit(()))
+    timer = Task(msgspec.structs.replace(call, is_timer=True), apples)
+    assert apply(store, Commit((), tasks=(timer,)), Commit((), deleted=(apples,))) == [1, 2]
+    assert apply(store, Sweep(0, NOW_MS - 1), EnableOutbound()) == [NotTaken(Why.UNREADABLE)] * 2
+    assert apply(store, Commit((), (), ((opaque, b"result"),))) == [NotTaken(Why.TOO_OLD, opaque)]
+    assert [*store.snapshot()] == [*expected.snapshot()]
+    assert {msgspec.msgpack.decode(part)[0] for part in store.parts()} <= {0, 1, 2}

@@ -15,7 +15,13 @@ MUTANTS: Final = (
     Mutant(
         "stopped_group_applies_entries",
         "entries are applied in order: a stopping node abandons one entry halfway and then applies the next",
-        (Change(_GROUP, "if self._installing or self._stopped:", "if self._installing:"),),
+        (
+            Change(
+                _GROUP,
+                "if self._installing or self._stopped or self._awaits_format():",
+                "if self._installing or self._awaits_format():",
+            ),
+        ),
     ),
     Mutant(
         "long_entry_goes_on_with_every_flush",

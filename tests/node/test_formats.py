@@ -6,7 +6,7 @@ import dataclasses
 
 import pytest
 
-from quorate.formats import NEWEST, UnknownFormat
+from quorate.formats import NEWEST, OLDEST, UnknownFormat
 from quorate.net.handshake import LocalIdentity
 from quorate.node.roster import Roster
 from quorate.services.cluster.commands import Add
@@ -15,7 +15,7 @@ from tests.node.test_failover import client_of
 from tests.node.whole_nodes import WholeNodes
 
 FORMATS = {
-    "quorate.formats.NEWEST": "identity.json has format 3",
+    "quorate.formats.NEWEST": f"identity.json has format {NEWEST}",
     "quorate.storage.log_segments.FORMAT_VERSION": r"log/0+1\.segment has format 2",
     "quorate.consensus.raft.hard_state._VERSION": "the hard state of Raft in the log has format 1",
     "quorate.consensus.zab.hard_state._VERSION": "the hard state of ZAB in the log has format 1",
@@ -97,7 +97,7 @@ class Upgraded(WholeNodes):
         def newer_local(roster: Roster) -> LocalIdentity:
             known = local(roster)
             reads = NEWEST + 1 if known.node in self.newer else NEWEST
-            return dataclasses.replace(known, formats=(NEWEST, reads))
+            return dataclasses.replace(known, formats=(OLDEST, reads))
 
         monkeypatch.setattr(Roster, "local", newer_local)
         self.start_all()
@@ -136,7 +136,7 @@ def test_a_new_member_reads_what_the_others_write(monkeypatch: pytest.MonkeyPatc
     cluster.start(3)
     with pytest.raises(AssertionError, match="still waiting"):
         cluster.change(Add(0, 3, cluster.peer_address(3)), limit_s=5)
-    assert f"reads format {NEWEST}; node" in str(cluster.nodes[3].status()["waiting_for"])
+    assert f"reads formats {OLDEST} to {NEWEST}; node" in str(cluster.nodes[3].status()["waiting_for"])
     cluster.kill(3)
     cluster.newer.add(3)
     cluster.start(3)

@@ -67,6 +67,9 @@ class Bench:
     def format(self) -> int:
         return NEWEST
 
+    def request_format(self, format: int) -> None:
+        raise AssertionError("not used here")
+
     def use_format(self, format: int) -> None:
         raise AssertionError("not used here")
 

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from quorate.consensus.protocols import PROTOCOLS
+from quorate.formats import NEWEST
 from quorate.node.process import create_store
 from quorate.node.recovery import NewNode, examine, recover
 from quorate.services.cluster.commands import Add, Promote
@@ -58,6 +59,7 @@ def test_etcd_revision_is_bumped_and_marked_compacted(keys: int) -> None:
 
 def test_objects_get_new_revisions_and_outbound_requests_are_paused() -> None:
     original = ObjectsStore()
+    original.common_format = NEWEST
     original.apply(SERVICES["objects"].commands(original.common_format), NOW_MS)
     revision = original.revision
     original.prepare_restore(1000)

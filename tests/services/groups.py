@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from quorate.formats import NEWEST
 from quorate.services.interface import Freshness, Reading
 
 
@@ -15,6 +16,9 @@ class NoFreshReads:
 
     def is_followed(self) -> bool:
         return not self.are_behind
+
+    def format(self) -> int:
+        return NEWEST
 
     def hand_over(self, why: str) -> None:
         raise AssertionError("not asked for")

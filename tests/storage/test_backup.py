@@ -190,10 +190,10 @@ def test_a_service_name_that_leads_elsewhere_is_refused(tmp_path: Path) -> None:
 def test_another_file_and_another_format_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(CorruptBackup, match="not a backup"):
         inspect(saved(tmp_path, b"#!/bin/sh\nexit 0\n"))
-    monkeypatch.setattr("quorate.storage.backup.FORMAT_VERSION", 2)
+    monkeypatch.setattr("quorate.storage.backup.FORMAT_VERSION", 3)
     later = encode(SMALL)
     monkeypatch.undo()
-    with pytest.raises(UnknownFormat, match=r"has format 2, and Quorate .* reads format 1\."):
+    with pytest.raises(UnknownFormat, match=r"has format 3, and Quorate .* reads formats 1 and 2\."):
         inspect(saved(tmp_path, later))
     with pytest.raises(FileNotFoundError):
         inspect(tmp_path / "missing")

@@ -12,7 +12,7 @@ from google_crc32c import value
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.formats import OLDEST, UnknownFormat
+from quorate.formats import NEWEST, OLDEST, UnknownFormat
 from quorate.simulation.disk import SimulatedDisk
 from quorate.simulation.scheduler import Simulation
 from quorate.storage.disk import DiskFull
@@ -151,12 +151,12 @@ def test_the_folder_of_another_node_or_cluster_is_refused() -> None:
         Identity.open(disk, "rome", 3, OWN, "raft")
 
 
-@pytest.mark.parametrize(("version", "advice"), [(1, "use an older release first"), (4, "use the newer release again")])
+@pytest.mark.parametrize(("version", "advice"), [(1, "use an older release first"), (5, "use the newer release again")])
 def test_another_format_is_named(version: int, advice: str) -> None:
     disk = SimulatedDisk()
     content = b'{"format":%d,"members":[]}' % version
     disk.open(FILE_NAME, create=True).write_at(0, b'{"crc32c": %d, "identity": %b}' % (value(content), content))
-    with pytest.raises(UnknownFormat, match=rf"format {version}, and Quorate .* reads formats 2 and 3\..*{advice}"):
+    with pytest.raises(UnknownFormat, match=rf"format {version}, and Quorate .* reads formats 2, 3 and 4\..*{advice}"):
         Identity.load(disk)
 
 
@@ -173,7 +173,7 @@ def test_the_format_is_raised_durably() -> None:
     disk = SimulatedDisk()
     identity = Identity.open(disk, "paris", 3, OWN, "raft")
     assert identity.format == OLDEST
-    identity.raise_format(OLDEST + 1)
+    identity.raise_format(NEWEST + 1)
     for seed in range(10):
         with pytest.raises(UnknownFormat, match="use the newer release again"):
             Identity.load(crashed(disk, Random(seed)))

@@ -156,7 +156,7 @@ class PlainState:
         candidates = self._containers[number:]
         if any(identity(each) in self._open or each != candidates[0] for each in candidates):
             raise Unfit(
-                "an earlier build of Quorate stored it with a list, dict or dataclass that is used in two places; "
+                "it was stored in format 3 with a list, dict or dataclass that is used in two places; "
                 "change the object once with the previous version of the class, so that it is stored again"
             )
         return candidates[0]

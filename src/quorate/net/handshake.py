@@ -114,6 +114,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     """The oldest and the newest that it reads (`quorate.formats`)."""
     renews: bool = False
     """The connection takes the place of one that stands: the sender has been there all the time."""
+    format: int = FIRST
+    """The format that the sender writes."""
 
 
 class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
@@ -129,6 +131,7 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     joining: bool = False
     first_members: list[int] = []
     formats: tuple[int, int] = (FIRST, FIRST)
+    format: int = FIRST
 
 
 class Unwelcome(msgspec.Struct, frozen=True, tag="unwelcome"):
@@ -205,6 +208,7 @@ class PeerIdentity:
     formats: tuple[int, int]
     dialled: bool
     """True where it answered our hello."""
+    format: int = FIRST
 
 
 class Gate(Protocol):
@@ -260,6 +264,7 @@ def greet(local: LocalIdentity, to_node: int, purpose: Purpose) -> Hello:
         first_members=list(local.first_members),
         services=local.services,
         formats=local.formats,
+        format=local.format,
     )
 
 
@@ -331,6 +336,7 @@ class Handshake:
             joining=local.joining,
             first_members=list(local.first_members),
             formats=local.formats,
+            format=local.format,
         )
         return hello, welcome
 
@@ -387,6 +393,7 @@ class Handshake:
             first_members=said.first_members,
             formats=said.formats,
             dialled=dialled,
+            format=min(said.format, local.formats[1]),
         )
         try:
             self.gate.admit(peer)

@@ -23,6 +23,8 @@ from quorate.storage.snapshots import Snapshots
 
 _log = logging.getLogger(__name__)
 
+_NEW_FORMAT = "format %d from now on: a release of Quorate that does not read it will refuse this folder"
+
 
 @dataclass(slots=True)
 class OpenFolder:
@@ -38,6 +40,9 @@ class OpenFolder:
     torn: TornTail | None
     is_written: bool
     """A member's is not, until all that a start reads was read: what cannot be read is not touched."""
+    is_saving_format: bool = False
+    """`raise_format` is waiting for the disk, so `identity.format` may not be durable yet."""
+    _durable_format: int = 0
 
     def check_services(self, members: ClusterStore, served: Mapping[int, str]) -> None:
         """Which services a cluster has is decided when it is formed.  Raises IdentityMismatch.
@@ -58,11 +63,28 @@ class OpenFolder:
                 f"{' and '.join(served.values())}: set services = {json.dumps(formed_with)}"
             )
 
+    def format(self) -> int:
+        """Return the format that is durably recorded in the identity file."""
+        return self._durable_format if self.is_saving_format else self.identity.format
+
+    async def raise_format(self, new: int) -> None:
+        """Like `use_format`, but without blocking the event loop. Run one call at a time. Raises OSError.
+
+        All nodes change their format at about the same moment, so on slow disks a blocking write would cost the
+        leader its quorum.
+        """
+        self._durable_format, self.is_saving_format = self.identity.format, True
+        try:
+            await self.identity.raise_format_aside(new)
+        finally:
+            self.is_saving_format = False
+        _log.info(_NEW_FORMAT, new)
+
     def use_format(self, new: int) -> None:
         """Something that needs this format is about to be written, or was just now.  Raises OSError."""
         if new > self.identity.format:
             self.identity.raise_format(new)
-            _log.info("format %d from now on: a release of Quorate that does not read it will refuse this folder", new)
+            _log.info(_NEW_FORMAT, new)
 
     def begin_to_write(self) -> None:
         """Once more does nothing.  Raises DiskFull, LogSyncFailed, OSError."""

@@ -305,8 +305,9 @@ class Driver:
         for group_id, group in self._groups.items():
             if group_id in self._resting:
                 continue
-            more |= group.apply()
-            if group.is_amid_entry():
+            has_more = group.apply()
+            more |= has_more
+            if has_more and group.is_amid_entry():
                 if not self._resting:
                     self._loop.call_soon(self._rested)
                 self._resting.add(group_id)

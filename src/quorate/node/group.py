@@ -112,6 +112,8 @@ class ReplicatedGroup:
         self._installing = 0
         """Position of the newest snapshot that is to replace the store; 0: none is."""
         self._stopped = False
+        self._awaited_format = 0
+        """The current entry is applied only once the data directory has this format; 0 if it does not wait."""
         self._door: Door | None = None
         self.opened = asyncio.Event()
         """The door serves clients."""
@@ -164,6 +166,9 @@ class ReplicatedGroup:
 
     def token(self) -> int:
         return self.applied_position + self._holds_partial_entry()
+
+    def format(self) -> int:
+        return self._host.format()
 
     def hand_over(self, why: str) -> None:
         self._host.hand_over(self.group_id, why)
@@ -299,7 +304,7 @@ class ReplicatedGroup:
 
     def apply(self) -> bool:
         """Apply committed entries for at most APPLY_BUDGET_S.  True where some are left."""
-        if self._installing or self._stopped:
+        if self._installing or self._stopped or self._awaits_format():
             return False
         clock = self._host.clock
         if self._to_apply or self._amid is not None:
@@ -391,10 +396,15 @@ class ReplicatedGroup:
         if self._amid is not None:
             clock = self._host.clock
             for _ in self._amid:
-                if clock() >= deadline_s:
+                if clock() >= deadline_s or self._awaits_format():
                     return False
             self._amid = None
         return True
+
+    def _awaits_format(self) -> bool:
+        if self._awaited_format and self._awaited_format <= self._host.format():
+            self._awaited_format = 0
+        return self._awaited_format > 0
 
     def _applying(self, entry: Entry) -> Iterator[None]:
         """Apply an entry: some commands with each step, but for the last ones, with which it ends."""
@@ -403,7 +413,10 @@ class ReplicatedGroup:
         if entry.payload and entry.payload[:1] != PREFIX:
             payload = self._codec.decode(entry.payload)
             if payload.format > self.store.common_format:
-                self._host.use_format(payload.format)
+                if payload.format > self._host.format():
+                    self._awaited_format = payload.format
+                    self._host.request_format(payload.format)
+                    yield
                 self.store.common_format = payload.format
             self.time_ms = time_ms = max(self.time_ms, payload.time_ms)
             size = self._pace.commands

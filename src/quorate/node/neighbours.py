@@ -41,8 +41,6 @@ class Neighbours:
         self.newest_members = 0
         """The newest version of the list of members that a peer was ever heard to have."""
         self._tell_ms = 0
-        self.common_format = OLDEST
-        """The newest that every member reads (`quorate.formats`); the oldest while some are not connected."""
 
     # --- who is linked -----------------------------------------------------------------------
 
@@ -98,6 +96,8 @@ class Neighbours:
     def hear_positions(self, peer: NodeId, incarnation: str, positions: Positions) -> None:
         self._positions[peer] = positions.applied
         self.newest_members = max(self.newest_members, positions.members)
+        if positions.format > self._host.format() and peer in (self._roster.others() or ()):
+            self._host.request_format(min(positions.format, self._roster.local().formats[1]))
         for group_id, group in self._groups.items():
             if group_id in positions.questions:
                 group.compare(positions.questions[group_id])
@@ -123,11 +123,12 @@ class Neighbours:
         """Tell the others how far this node is, and what its stores come to."""
         if now_ms >= self._tell_ms:
             self._tell_ms = now_ms + POSITIONS_INTERVAL_MS
-            self.common_format = self._find_common_format()
+            self._host.request_format(self._find_common_format())
             questions = self._ask(now_ms)
             found = {group_id: group.comparison.checksum() for group_id, group in self._groups.items()}
             checksums = {group_id: checksum for group_id, checksum in found.items() if checksum is not None}
-            message = Positions(self._own_positions(), questions, checksums, self._roster.members_version)
+            members = self._roster.members_version
+            message = Positions(self._own_positions(), questions, checksums, members, self._host.format())
             for link in self._links.by_peer.values():
                 link.queue((CLUSTER_GROUP, message))
             self._host.schedule()
@@ -143,8 +144,13 @@ class Neighbours:
         return questions
 
     def _find_common_format(self) -> int:
-        others = self._roster.others()
-        if others is None:
+        """Return the newest format that every member is known to read.
+
+        Only the leader of the cluster group decides, once it has applied its whole log. Another node may have an
+        outdated list of members, and overlook one that runs an older release.
+        """
+        others, group = self._roster.others(), self._groups[CLUSTER_GROUP]
+        if others is None or not group.leads() or group.applied_position < group.replica.status().last_position:
             return OLDEST
         links = [self._links.by_peer.get(node) for node in others]
         newest = [link.peer_formats[1] if link is not None and link.connected else OLDEST for link in links]

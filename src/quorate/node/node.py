@@ -82,6 +82,7 @@ _log = logging.getLogger(__name__)
 TICK_INTERVAL_S = 0.05
 LINK_INTERVAL_MS = 250
 MAX_STOP_WAIT_MS = 800
+FORMAT_RETRY_MS = 5_000
 MAX_PEER_FRAME_BYTES = 256 << 20
 """Above what one flush may hold for a peer: `limits.max_bytes_in_flight` and one entry more."""
 
@@ -124,6 +125,9 @@ class Node:
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._opening: list[asyncio.Task[None]] = []
         self._saving_members: asyncio.Task[None] | None = None
+        self._saving_format: asyncio.Task[None] | None = None
+        self._wanted_format = 0
+        self._format_retry_ms = 0
         self._serving = False
         self._stopping = False
         self._link_ms = 0
@@ -386,8 +390,9 @@ class Node:
                 group.stop()
                 await group.door.stop()
         await self._driver.stop()
-        if self._saving_members is not None:
-            await asyncio.wait([self._saving_members])
+        for saving in (self._saving_members, self._saving_format):
+            if saving is not None:
+                await asyncio.wait([saving])
         if self.handshake.tls is not None:
             self.handshake.tls.credentials.heard_by.pop(self._links.renew, None)
         for task in list(self._tasks):
@@ -476,6 +481,22 @@ class Node:
         self._watch.chronicle.members_changed({node: each.voter for node, each in self.members.members.items()})
         self._room.ask_voters(voters, deciding_quorums([of.name for of in self._protocols.values()], voters))
         self.neighbours.link()
+
+    def request_format(self, new: int) -> None:
+        """See `GroupHost`. `Neighbours.tick` calls this periodically, which retries a write that failed."""
+        self._wanted_format = max(self._wanted_format, new)
+        if self._wanted_format <= self._folder.format() or self._stopping or self._now_ms() < self._format_retry_ms:
+            return
+        if self._saving_format is None or self._saving_format.done():
+            self._saving_format = self._spawn(self._save_format(), "save-format")
+
+    async def _save_format(self) -> None:
+        try:
+            await self._folder.raise_format(self._wanted_format)
+        except OSError as error:
+            self._format_retry_ms = self._now_ms() + FORMAT_RETRY_MS
+            _log.warning("cannot record format %d in the data directory, will retry: %s", self._wanted_format, error)
+        self._driver.schedule()
 
     def hand_over(self, group_id: int, why: str) -> None:
         """GroupHost's."""
@@ -715,7 +736,8 @@ class _Host:
         self.led = watch.led
         self.hand_over = node.hand_over
         self.outvoted = node.give_up_data
-        self.format = lambda: node.neighbours.common_format
+        self.format = folder.format
+        self.request_format = node.request_format
         self.use_format = folder.use_format
         self.own_disk_full = room.own_full
         self.refuses_writes = room.refuses_writes

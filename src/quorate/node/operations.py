@@ -266,8 +266,9 @@ class Operations:
             await asyncio.sleep(0.02)
 
     async def _encode(self, infos: list[SnapshotInfo]) -> AsyncIterator[bytes]:
-        node, encoder = self._node, BackupEncoder()
+        node = self._node
         local = node.local_identity()
+        encoder = BackupEncoder(local.format)
         header = BackupHeader(
             node.wall_ms(), __version__, local.cluster, local.cluster_id, local.protocol, node.members.content()
         )

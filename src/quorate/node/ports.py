@@ -26,7 +26,11 @@ class GroupHost(Protocol):
         ...
 
     def format(self) -> int:
-        """Of new entries: the newest that every member reads, as far as this node can tell."""
+        """Return the format of the data directory, which every member reads. New entries are stamped with it."""
+        ...
+
+    def request_format(self, format: int) -> None:
+        """Start raising `format()` in the background, if it is lower. A flush follows when that is done."""
         ...
 
     def use_format(self, format: int) -> None:

@@ -12,7 +12,7 @@ Clients may have seen writes that the new cluster lacks. So the store of each bu
 loaded, prepared (`RestorableStore.prepare_restore`) and written as a new snapshot. The snapshot's log
 position is advanced by the same amount as the revision, because session tokens are log positions.
 Every node that joins later receives this state. A user-defined state machine cannot be loaded here,
-so its snapshot and log are kept as they are.
+so its snapshot and log are kept as they are. The new cluster has no older member, so it uses the newest format.
 
 Everything in the survivor's log is kept, committed or not: whether an entry was committed
 only a quorum could tell, and there is none any more.  To each group's log an entry is added
@@ -399,6 +399,7 @@ async def _stage_stores(disk: Disk, found: Found, revision_bump: int) -> tuple[F
         old = groups.get(group_id) or _found(group_id, Recovered(), NO_CONFIGURATION, protocol)
         position, generation = max(old.last_position, 1) + revision_bump, max(old.generation, 1)
         configuration = old.configuration.encode() if old.configuration.voters else b""
+        loaded.store.common_format = formats.NEWEST
         loaded.store.prepare_restore(revision_bump)
         slices = _slices_of(loaded.store, loaded.time_ms, configuration)
         staged.append(await _stage(disk, group_id, position, generation, loaded.service, slices))
@@ -460,7 +461,7 @@ def _extra_entries(found: Found, new: NewNode, node: NodeId, peer: str) -> dict[
         extra[group_id] = [Entry(position + 1, generation, configuration)]
     member = Member(node, peer, "", new.incarnation, voter=True)
     command = encode(Recover(new.cluster_id, member, groups, version))
-    payload = PayloadCodec().encode(Payload(0, [Batch(node, 0, 0, [command])]))
+    payload = PayloadCodec().encode(Payload(0, [Batch(node, 0, 0, [command])], formats.NEWEST))
     last = extra[CLUSTER_GROUP][-1]
     extra[CLUSTER_GROUP].append(Entry(last.position + 1, last.generation, payload))
     return extra

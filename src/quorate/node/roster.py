@@ -102,6 +102,8 @@ class Roster:
         """Nodes that were refused for their folder, newest attempt each."""
         self._met_by: dict[NodeId, Mapping[NodeId, str]] = {}
         """While forming: whom each first member says that it has met."""
+        self._newest_formats: dict[NodeId, int] = {}
+        """While forming: the newest format that each founding member reads."""
         self._said_at: dict[NodeId, str] = {}
         """Where peers that were let in said they are."""
         self._refusals: dict[NodeId, str] = {}
@@ -349,6 +351,7 @@ class Roster:
                 "give it the first one back, or begin anew with all folders empty",
                 RefusalCode.OTHER_FOLDER,
             )
+        self._newest_formats[peer.node] = peer.formats[1]
         self._form_if_all_met()
 
     def hear_met(self, peer: NodeId, incarnation: str | None, met: Mapping[NodeId, str]) -> None:
@@ -370,19 +373,21 @@ class Roster:
         for node, incarnation in identity.met.items():
             if {**self._met_by.get(node, {}), node: incarnation} != formation:
                 return
-        self._become_member(cluster_id_of(config.cluster, formation), formation)
+        readable = [self._newest_formats.get(node, formats.OLDEST) for node in identity.met]
+        common_format = min([self.local().formats[1], *readable])
+        self._become_member(cluster_id_of(config.cluster, formation), formation, common_format)
 
     def _adopt(self, peer: PeerIdentity) -> None:
         """A peer is a member already.  Where the cluster was formed with this very folder, so is this node."""
         if peer.formation.get(self.node) == self._identity.incarnation:
-            self._become_member(peer.cluster_id, peer.formation)
+            self._become_member(peer.cluster_id, peer.formation, peer.format)
             return
         self.standing = Standing.JOINING
         _log.warning("cluster %s was formed without this data folder: waiting to be let in", peer.cluster_id[:8])
         self._admit_while_joining(peer)
 
-    def _become_member(self, cluster_id: str, formation: Mapping[NodeId, str]) -> None:
-        self._identity.form(cluster_id, formation)
+    def _become_member(self, cluster_id: str, formation: Mapping[NodeId, str], format: int) -> None:
+        self._identity.form(cluster_id, formation, format)
         self.standing = Standing.MEMBER
         _log.info("the cluster is formed by nodes %s; its id is %s", sorted(formation), cluster_id)
         self._on_member()
@@ -397,7 +402,7 @@ class Roster:
             # know none of the members of today, but these know where this node is.
             self.strangers[peer.node] = peer.address
             raise HandshakeRefused("this node waits for an answer to its own hello", RefusalCode.OTHER)
-        self._identity.join(peer.cluster_id)
+        self._identity.join(peer.cluster_id, peer.format)
         self.standing = Standing.MEMBER
         _log.info("let into cluster %s by node %d", peer.cluster_id, peer.node)
         self._on_member()

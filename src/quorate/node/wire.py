@@ -123,6 +123,8 @@ class Positions(Message, frozen=True, array_like=True, tag=True, gc=False):
     """Its last answers."""
     members: int = 0
     """Which version of the list of members it has."""
+    format: int = FIRST
+    """The format that the sender writes. The other members adopt it."""
 
 
 class Met(Message, frozen=True, array_like=True, tag=True, gc=False):

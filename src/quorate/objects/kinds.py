@@ -49,7 +49,7 @@ class _Stored(msgspec.Struct, frozen=True, array_like=True, gc=False):
     version: int
     fields: msgspec.Raw
     shared: list[int] | None = None
-    """See `quorate.encoding.plain.shared_positions`. Omitted if nothing is shared, and by earlier builds."""
+    """See `quorate.encoding.plain.shared_positions`. Omitted if nothing is shared, and before format 4."""
 
 
 class Function:

@@ -47,6 +47,13 @@ class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """JSON: what else is to be told."""
 
 
+def without_shared_positions(state: bytes) -> bytes:
+    """Return an object's state as format 3 stores it: the class version and the fields, without a third item."""
+    if not state.startswith(b"\x93"):  # a MessagePack array of three items
+        return state
+    return msgspec.msgpack.encode(msgspec.msgpack.decode(state, type=list[msgspec.Raw])[:2])
+
+
 class Later(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a method asked for at a time to come: a call, or an HTTP request to the world outside."""
 

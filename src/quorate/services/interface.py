@@ -204,6 +204,13 @@ class Group(Protocol):
         """What a client must send from now on to read no older state than the store's present one."""
         ...
 
+    def format(self) -> int:
+        """Return the format (`quorate.formats`) that the cluster has adopted. Every member reads it.
+
+        `Store.common_format` can be lower, until the leader has learned of the format and an entry is applied.
+        """
+        ...
+
     def hand_over(self, why: str) -> None:
         """Have another node lead, if one can: this one cannot do what its leader must."""
         ...

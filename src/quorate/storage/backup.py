@@ -39,7 +39,8 @@ from quorate.storage.identity import Identity
 from quorate.storage.rebuild import STAGED_SNAPSHOTS, discard_staged
 from quorate.storage.snapshots import CorruptSnapshot, Readable, SnapshotInfo, Snapshots, read_slices, snapshot_path
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
+"""Version 1 has the same layout, and holds snapshots of format 3. Its readers do not check the snapshots' format."""
 CHUNK_BYTES: Final = 256 << 10
 """Of a snapshot in one frame; only a snapshot's last chunk is shorter."""
 
@@ -111,7 +112,9 @@ class _End(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 class BackupEncoder:
     """Turns snapshots into the bytes of a backup, in order: `begin`, then `snapshot` of each group, then `finish`."""
 
-    def __init__(self) -> None:
+    def __init__(self, cluster_format: int = formats.NEWEST) -> None:
+        """`cluster_format` is the newest format (`quorate.formats`) that the snapshots may have."""
+        self._version = FORMAT_VERSION if cluster_format >= 4 else 1
         self._crc = 0
         self._file_bytes = 0
         self._snapshot_bytes = 0
@@ -119,7 +122,7 @@ class BackupEncoder:
 
     def begin(self, header: BackupHeader) -> bytes:
         assert not self._file_bytes, "a backup has one header"
-        start = _START.pack(_MAGIC, FORMAT_VERSION)
+        start = _START.pack(_MAGIC, self._version)
         self._crc = value(start)
         self._file_bytes = len(start)
         return start + self._frame(_HEADER, msgspec.msgpack.encode(header))
@@ -264,7 +267,7 @@ class _BackupFile:
         self._offset = len(start)
         # Its checksum covers the start, so another format is told from damage.
         kind, body = self._next_frame()
-        formats.check(str(self._path), version, FORMAT_VERSION)
+        formats.check(str(self._path), version, 1, FORMAT_VERSION)
         if kind != _HEADER:
             raise self._corrupt(self._frame_offset, "the header is missing")
         header = self._decode(body, BackupHeader)

@@ -15,8 +15,9 @@ format refuses the folder and changes nothing.
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import sha256
 from typing import Final, Self
 
@@ -116,6 +117,8 @@ class Identity:
         """Use `Identity.open`, `load` or `create`."""
         self._disk = disk
         self._content = content
+        self._saving_aside = asyncio.Lock()
+        """Background writes share one temporary file."""
 
     @classmethod
     def open(cls, disk: Disk, cluster: str, node: NodeId, new_incarnation: str, protocol: str) -> Self:
@@ -156,6 +159,7 @@ class Identity:
         cluster_id: str = "",
         formation: Mapping[NodeId, str] | None = None,
         recovered_from: str = "",
+        format: int = formats.OLDEST,
         path: str = FILE_NAME,
     ) -> Self:
         """Give the folder an identity, durably.  Raises OSError.
@@ -168,7 +172,7 @@ class Identity:
             if text:
                 _check_cluster_id(text)
         content = _Content(
-            formats.OLDEST,
+            format,
             cluster,
             cluster_id,
             node,
@@ -238,24 +242,28 @@ class Identity:
 
     def raise_format(self, new: int) -> None:
         """From now on the folder may hold what a release that does not know this format would misread."""
-        self._change(msgspec.structs.replace(self._content, format=max(self.format, new)))
+        self._change(_with_format(self._content, new))
+
+    async def raise_format_aside(self, new: int) -> None:
+        """Like `raise_format`, but wait for the disk without blocking the event loop. Raises OSError."""
+        await self._change_aside(lambda: _with_format(self._content, new))
 
     def meet(self, peer: NodeId, incarnation: str) -> None:
         """Remember a first member, instead of what was known of it."""
         assert not self.cluster_id, "who is a member has no others to meet"
         self._change(self._replaced(met={**self._content.met, peer: incarnation}))
 
-    def form(self, cluster_id: str, formation: Mapping[NodeId, str]) -> None:
-        """All first members have met."""
+    def form(self, cluster_id: str, formation: Mapping[NodeId, str], format: int = formats.OLDEST) -> None:
+        """Record that all founding members have met, and the format in which their cluster starts."""
         assert self.cluster_id in ("", cluster_id), "a folder belongs to one cluster for ever"
         _check_cluster_id(cluster_id)
-        self._change(self._replaced(cluster_id=cluster_id, formation=formation, met={}))
+        self._change(_with_format(self._replaced(cluster_id=cluster_id, formation=formation, met={}), format))
 
-    def join(self, cluster_id: str) -> None:
-        """A member let this node in."""
+    def join(self, cluster_id: str, format: int = formats.OLDEST) -> None:
+        """Record that a member has admitted this node, and the format that its cluster uses."""
         assert self.cluster_id in ("", cluster_id), "a folder belongs to one cluster for ever"
         _check_cluster_id(cluster_id)
-        self._change(self._replaced(cluster_id=cluster_id, met={}))
+        self._change(_with_format(self._replaced(cluster_id=cluster_id, met={}), format))
 
     @property
     def voters(self) -> Sequence[NodeId]:
@@ -269,18 +277,22 @@ class Identity:
     async def remember_members_aside(self, addresses: Mapping[NodeId, str], voters: Sequence[NodeId]) -> None:
         """Like `remember_members`, but wait for the disk without blocking the event loop.
 
-        Only one call may be in progress at a time. Other methods may change the file meanwhile.
+        Other methods may change the file meanwhile.
 
         Raises:
             OSError: The file could not be written.
         """
-        while (content := self._with_members(addresses, voters)) != (previous := self._content):
-            partial = await write_partial_aside(self._disk, FILE_NAME, with_checksum(content, "identity"))
-            # Start again if another change was saved during the sync: this content would undo it.
-            if self._content is previous:
-                self._disk.rename(partial, FILE_NAME)
-                self._content = content
-                await self._disk.sync_folder_aside("")
+        await self._change_aside(lambda: self._with_members(addresses, voters))
+
+    async def _change_aside(self, changed: Callable[[], _Content]) -> None:
+        async with self._saving_aside:
+            while (content := changed()) != (previous := self._content):
+                partial = await write_partial_aside(self._disk, FILE_NAME, with_checksum(content, "identity"))
+                # Start again if another change was saved during the sync: this content would undo it.
+                if self._content is previous:
+                    self._disk.rename(partial, FILE_NAME)
+                    self._content = content
+                    await self._disk.sync_folder_aside("")
 
     def _with_members(self, addresses: Mapping[NodeId, str], voters: Iterable[NodeId]) -> _Content:
         return msgspec.structs.replace(self._replaced(addresses=addresses), voters=sorted(voters))
@@ -311,6 +323,10 @@ class Identity:
 def read_identity(disk: Disk, path: str) -> Identity:
     """An identity file wherever it lies, to be looked at.  Raises DamagedIdentity, UnknownFormat, OSError."""
     return Identity(disk, _decode(disk.read(path)))
+
+
+def _with_format(content: _Content, format: int) -> _Content:
+    return msgspec.structs.replace(content, format=max(content.format, format))
 
 
 def _in_order(mapping: Mapping[NodeId, str]) -> dict[NodeId, str]:

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from quorate import formats
 from quorate.consensus.records import CompactedThrough, Entry, Record, Recovered, SaveEntry, SaveState
 from quorate.consensus.replica import NodeId
 from quorate.storage.disk import Disk
@@ -93,6 +94,7 @@ def start_over(
             cluster_id=identity.cluster_id,
             formation=identity.formation,
             recovered_from=identity.recovered_from,
+            format=formats.NEWEST,
             path=_STAGED_IDENTITY,
         )
         replaced = ("log", "snapshots") if unpacked else ("log",)

@@ -12,7 +12,7 @@ from quorate.objects.messages import Later
 from quorate.services.objects import store as store_module
 from quorate.services.objects.commands import Commit, Sweep, Task
 from quorate.services.objects.store import NotTaken, Store, Why
-from tests.services.objects.test_store import APPLES, NOW_MS, PEARS, apply, restored
+from tests.services.objects.test_store import APPLES, NOW_MS, PEARS, apply, new_store, restored
 
 DELETE_APPLES = Commit((), ((APPLES, None),), deleted=(APPLES,))
 TIMER = Task(Later(NOW_MS, "/stock/apples/rot", b"{}", is_timer=True), APPLES)
@@ -39,7 +39,7 @@ def pending(store: Store) -> list[bytes]:
     ],
 )
 def test_deletion_cancels_the_tasks_of_the_object(origin: bytes, url: str, is_timer: bool, is_cancelled: bool) -> None:
-    store = Store()
+    store = new_store()
     apply(store, Commit((), tasks=(Task(Later(NOW_MS, url, b"{}", is_timer=is_timer), origin),)))
     store = restored([*store.snapshot()])
     apply(store, DELETE_APPLES)
@@ -48,7 +48,7 @@ def test_deletion_cancels_the_tasks_of_the_object(origin: bytes, url: str, is_ti
 
 def test_many_tasks_are_cancelled_at_once_and_removed_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "SWEPT_AT_ONCE", 4)
-    store = Store()
+    store = new_store()
     apply(store, Sweep(0), Commit((), tasks=(TIMER,) * 11), DELETE_APPLES)
     store = restored([*store.snapshot()])
     assert (len(store.tasks), pending(store)) == (7, [])
@@ -61,7 +61,7 @@ def test_many_tasks_are_cancelled_at_once_and_removed_incrementally(monkeypatch:
 
 
 def test_deletion_in_an_older_log_replays_without_cancelling() -> None:
-    store = Store()
+    store = new_store()
     apply(store, Commit((), tasks=(TIMER,)))
     assert store.apply([msgspec.msgpack.encode((1, (), ((APPLES, None),), (), (), ()))], NOW_MS) == [2]
     assert len(pending(store)) == 1

@@ -19,7 +19,7 @@ from quorate.services.objects.store import DAY_MS, KEPT_MS, Store
 from quorate.services.objects.task_index import task_key
 from tests.services.objects import test_store
 from tests.services.objects.stage import APPLES, PEARS, Cluster
-from tests.services.objects.test_store import NOW_MS, apply, request, restored
+from tests.services.objects.test_store import NOW_MS, apply, new_store, request, restored
 
 UUID = "8e03978e-40d5-43e8-bc93-6894a57f9324"
 
@@ -45,7 +45,7 @@ def error_of(outcome: Outcome) -> str | None:
 @pytest.mark.parametrize("key", [UUID, "7", "1766348326-unixseconds", task_key(NOW_MS, 1, 0).decode()])
 def test_opaque_key_outlives_the_window_of_timestamped_keys(key: str) -> None:
     assert born_ms(key) is None
-    store, commit = Store(), Commit((), (), ((answer_key(key), b"result"),))
+    store, commit = new_store(), Commit((), (), ((answer_key(key), b"result"),))
     assert apply(store, commit) == [1]
     apply(store, Sweep(NOW_MS), at_ms=NOW_MS + DAY_MS)
     store = restored([*store.snapshot()])
@@ -90,7 +90,7 @@ def test_store_returns_to_the_correct_time_after_a_fast_leader(cluster: Cluster,
 
 @pytest.mark.parametrize("seed", range(10))
 def test_no_request_runs_twice_however_the_clock_jumps(seed: int) -> None:
-    random, store, now_ms, log_ms = Random(seed), Store(), NOW_MS, NOW_MS
+    random, store, now_ms, log_ms = Random(seed), new_store(), NOW_MS, NOW_MS
     apply(store, Sweep(0))
     taken: list[Commit] = []
     for number in range(200):

@@ -7,6 +7,7 @@ from random import Random
 import msgspec
 import pytest
 
+from quorate.formats import NEWEST
 from quorate.objects.messages import Later, ObjectName
 from quorate.services.objects import store as store_module
 from quorate.services.objects.commands import Command, Commit, Postpone, Task, answer_key, object_key
@@ -16,6 +17,12 @@ from quorate.services.objects.task_index import TaskIndex
 NOW_MS = 1_800_000_000_000
 APPLES = object_key(ObjectName("stock", "apples"))
 PEARS = object_key(ObjectName("stock", "pears"))
+
+
+def new_store() -> Store:
+    store = Store()
+    store.common_format = NEWEST
+    return store
 
 
 def apply(store: Store, *commands: Command, at_ms: int = NOW_MS) -> list[Result]:
@@ -34,7 +41,7 @@ def state_of(store: Store) -> list[object]:
 
 
 def restored(slices: list[bytes]) -> Store:
-    twin = Store()
+    twin = new_store()
     loader = twin.restore()
     for slice_ in slices:
         loader.feed(slice_)
@@ -43,7 +50,7 @@ def restored(slices: list[bytes]) -> Store:
 
 
 def test_a_commit_holds_only_where_all_it_read_is_unchanged() -> None:
-    store = Store()
+    store = new_store()
     assert apply(store, Commit(((APPLES, 0), (PEARS, 0)), ((APPLES, b"10"),))) == [1]
     both = Commit(((APPLES, 1), (PEARS, 0)), ((APPLES, b"9"), (PEARS, b"1")))
     assert apply(store, both, both) == [2, NotTaken(Why.CHANGED, APPLES)]
@@ -54,7 +61,7 @@ def test_a_commit_holds_only_where_all_it_read_is_unchanged() -> None:
 
 
 def test_a_request_takes_effect_once_and_an_old_one_never() -> None:
-    store = Store()
+    store = new_store()
     first = Commit((), ((APPLES, b"1"),), ((request(), b"told"),))
     assert apply(store, first) == [1]
     assert apply(store, first) == [NotTaken(Why.ANSWERED, request())]
@@ -69,7 +76,7 @@ def test_a_request_takes_effect_once_and_an_old_one_never() -> None:
 
 def test_too_many_answers_make_ids_older_sooner(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "MAX_ANSWERS", 3)
-    store = Store()
+    store = new_store()
     for number in range(6):
         apply(store, Commit((), (), ((request(NOW_MS + number, number), b""),)), at_ms=NOW_MS + 10)
     assert len(store.answers) == 3
@@ -80,7 +87,7 @@ def test_too_many_answers_make_ids_older_sooner(monkeypatch: pytest.MonkeyPatch)
 
 def test_a_client_whose_clock_is_fast_takes_no_room_from_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "MAX_ANSWERS", 20)
-    store = Store()
+    store = new_store()
     for number in range(50):
         for born_ms in (NOW_MS + 3_600_000, NOW_MS + number):
             result = apply(store, Commit((), (), ((request(born_ms, number), b""),)), at_ms=NOW_MS + number)
@@ -88,7 +95,7 @@ def test_a_client_whose_clock_is_fast_takes_no_room_from_others(monkeypatch: pyt
 
 
 def test_a_task_is_done_once_and_gives_way_to_another_of_its_name() -> None:
-    store = Store()
+    store = new_store()
     unnamed = Task(Later(NOW_MS + 5, "/stock/apples/rot", b"{}"))
     old, new = (Task(Later(NOW_MS + at, "/stock/apples/rot", b"{}", name="rot"), APPLES) for at in (9, 1))
     apply(store, Commit((), tasks=(unnamed, old)), Commit((), tasks=(new,)))
@@ -112,7 +119,7 @@ def test_a_task_is_done_once_and_gives_way_to_another_of_its_name() -> None:
 
 
 def test_what_is_no_command_is_told_so() -> None:
-    assert Store().apply([b"", b"\xc1", msgspec.msgpack.encode((3, 1))], NOW_MS) == [NotTaken(Why.UNREADABLE)] * 3
+    assert new_store().apply([b"", b"\xc1", msgspec.msgpack.encode((3, 1))], NOW_MS) == [NotTaken(Why.UNREADABLE)] * 3
 
 
 def drawn(random: Random, store: Store) -> Commit:
@@ -131,7 +138,7 @@ def drawn(random: Random, store: Store) -> Commit:
 @pytest.mark.parametrize("seed", range(20))
 def test_a_snapshot_is_of_the_moment_at_which_it_was_begun(seed: int) -> None:
     random = Random(seed)
-    store = Store()
+    store = new_store()
     for table in (store.objects, store.answers, store.tasks):
         table.rows_at_once = 5
     apply(store, Commit(()))
@@ -157,7 +164,7 @@ def test_a_snapshot_is_of_the_moment_at_which_it_was_begun(seed: int) -> None:
 
 def test_tasks_of_a_snapshot_are_known_when_its_last_slice_has_come(monkeypatch: pytest.MonkeyPatch) -> None:
     """There may be millions, and `finish` is one step."""
-    store, other = Store(), Store()
+    store, other = new_store(), new_store()
     apply(store, Commit((), tasks=tuple(Task(Later(NOW_MS, "/C/k/m", b"", name=str(n)), b"o") for n in range(9))))
     loader = other.restore()
     for slice_ in store.snapshot():
@@ -171,7 +178,7 @@ def test_tasks_of_a_snapshot_are_known_when_its_last_slice_has_come(monkeypatch:
 
 
 def test_a_snapshot_with_a_slice_missing_is_refused() -> None:
-    store = Store()
+    store = new_store()
     apply(store, Commit((), ((APPLES, b"1"),)))
     slices = [*store.snapshot()]
     for left_out in (0, 1):

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import quorate
+from quorate.formats import NEWEST
 from quorate.objects.code import Code
 from quorate.objects.messages import Call, CallsDone, ObjectName
 from quorate.services.objects import worker_pair
@@ -60,7 +61,7 @@ class Node:
 
 def simulate(scenario: Callable[[Node], Coroutine[Any, Any, None]], seed: int = 0, restarts: float = 0.0) -> None:
     async def main() -> None:
-        works = Works(simulated_worker(Code([Wallet]), Pace(longest_s=0.001, restarts=restarts)))
+        works = Works(simulated_worker(Code([Wallet]), Pace(longest_s=0.001, restarts=restarts)), lambda: NEWEST)
         await works.start()
         await asyncio.sleep(0.1)
         await scenario(Node(works))

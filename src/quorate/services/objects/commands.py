@@ -15,6 +15,11 @@ BORN_BYTES: Final = 6
 _LAST_MS: Final = (1 << 8 * BORN_BYTES) - 1
 OPAQUE: Final = b"\xff" * BORN_BYTES
 """Prefix of the result keys of opaque request ids. They sort after all timestamped ones."""
+SWEEP_FORMAT: Final = 4
+"""The format that adds `Sweep`, `EnableOutbound`, `Commit.deleted`, `Later.is_timer` and opaque request ids.
+
+Before it, the store treats them exactly as a release that does not know them.
+"""
 
 
 def object_key(target: ObjectName) -> bytes:
@@ -98,8 +103,7 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     deleted: tuple[bytes, ...] = ()
     """Keys of the objects whose tasks are cancelled, before `tasks` are added.
 
-    This is not derived from `writes`: an object may be deleted and created again in one commit, and older logs
-    must replay as they were first applied, when a deletion cancelled nothing.
+    This is not derived from `writes`, because an object may be deleted and created again in one commit.
     """
 
 

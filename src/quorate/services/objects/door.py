@@ -22,11 +22,11 @@ from quorate.objects.messages import Call, Catalogue, ObjectName
 from quorate.services.interface import DoorConfig, Freshness, Group, Reading, Refused
 from quorate.services.objects.ahead import Ahead
 from quorate.services.objects.asking import MOST_IDS, Asker
-from quorate.services.objects.commands import OPAQUE, answer_key, object_key, object_of
+from quorate.services.objects.commands import OPAQUE, SWEEP_FORMAT, answer_key, object_key, object_of
 from quorate.services.objects.lines import Asked, Lines
 from quorate.services.objects.looks import LOOK_AGAIN_S, Looks
 from quorate.services.objects.notes import Ask, Post
-from quorate.services.objects.outcome import Outcome, key_cache_full, outcome_of, unknown
+from quorate.services.objects.outcome import Outcome, key_cache_full, outcome_of, unknown, upgrade_incomplete
 from quorate.services.objects.quota import OpaqueKeyLimits, Quota
 from quorate.services.objects.runs import Runs
 from quorate.services.objects.showcase import ObjectsShowcase
@@ -83,7 +83,7 @@ class ObjectsDoor:
     ) -> None:
         self._store: Final = store
         self._group: Final = group
-        self._works: Final = Works(worker)
+        self._works: Final = Works(worker, group.format)
         self._post: Final = Post(group)
         self._submissions: Final = Submissions(group, self.relieved)
         ahead, quota = Ahead(store), Quota(store, config.quota_bytes)
@@ -134,7 +134,7 @@ class ObjectsDoor:
 
         Raises ValueError where the call's request is no request's id.  Empty: it gets one.
         """
-        if call.request and self._lacks_room_for(call.request):
+        if call.request and self._may_refuse(call.request):
             ask = partial(self._asker.ask, target, call, deadline_s, tell, again=again)
             self._start(self._ask_if_admitted(call.request, deadline_s, ask, tell))
             return
@@ -168,6 +168,12 @@ class ObjectsDoor:
             lambda tell: self.ask(target, call, tell, again=again, freshness=freshness, deadline_s=deadline_s)
         )
 
+    def _may_refuse(self, request: str) -> bool:
+        """Return whether the request has to pass `_refusal_of` first. Raises ValueError for an invalid id."""
+        if self._store.common_format < SWEEP_FORMAT:
+            return answer_key(request) >= OPAQUE
+        return self._lacks_room_for(request)
+
     def _lacks_room_for(self, request: str) -> bool:
         """Return whether the id is opaque and new while the cache is full, according to this node's store."""
         if not len(self._store.retained) or not self._key_limits.is_full(self._store):
@@ -176,10 +182,15 @@ class ObjectsDoor:
         return key >= OPAQUE and self._store.answers.get(key) is None
 
     async def _refusal_of(self, request: str, deadline_s: float) -> Outcome | None:
-        """Repeat `_lacks_room_for` after a read index: a lagging node must not refuse the retry of a known key."""
+        """Check an opaque id after a read index, because a lagging node must not refuse the retry of a known key."""
         try:
             async with asyncio.timeout(deadline_s):
                 await self._read_until_confirmed(STRONG)
+                # Once the cluster has adopted the format, the leader's first `Sweep` brings it to the store.
+                while self._store.common_format < SWEEP_FORMAT:
+                    if self._group.format() < SWEEP_FORMAT:
+                        return upgrade_incomplete()
+                    await asyncio.sleep(LOOK_AGAIN_S)
         except TimeoutError:
             return unknown()
         return key_cache_full() if self._lacks_room_for(request) else None
@@ -246,7 +257,7 @@ class ObjectsDoor:
     async def _identified(self, request: str, deadline_s: float, work: Callable[[str], Awaitable[Outcome]]) -> Outcome:
         """Do work under the id of its request, or under one that is made here."""
         if request:
-            refusal = await self._refusal_of(request, deadline_s) if self._lacks_room_for(request) else None
+            refusal = await self._refusal_of(request, deadline_s) if self._may_refuse(request) else None
             return await work(request) if refusal is None else refusal
         attempts = MOST_IDS
         while self._asker.ids.was_behind(outcome := await work(self._asker.ids.make()[0])) and attempts > 1:

@@ -107,6 +107,14 @@ def key_cache_full() -> Outcome:
     return _problem("unavailable", "IdempotencyCacheFull", text)
 
 
+def upgrade_incomplete() -> Outcome:
+    text = (
+        "this attempt was not executed: opaque idempotency keys need format 4, which the cluster adopts once every "
+        "member is running the newer release; finish the upgrade (docs/upgrades.md), or use a timestamped key"
+    )
+    return _problem("unavailable", "UpgradeIncomplete", text)
+
+
 def unknown() -> Outcome:
     text = "whether it was carried out is not known yet; repeating it under the same request id is safe"
     return _problem("unknown", "OutcomeUnknown", text)

@@ -13,6 +13,7 @@ from quorate.services.objects.table import Rows, Table
 FORMAT_VERSION: Final = 2
 """Version 1 has only the first three tables, and its head ends with `counts`."""
 TABLES: Final = 5
+TABLES_IN_VERSION_1: Final = 3
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
@@ -64,7 +65,10 @@ class SnapshotWriter:
 
     def _write(self, head: Head) -> Iterator[bytes]:
         encode = msgspec.msgpack.Encoder().encode
-        yield encode(head)
+        if head.format_version == 1:
+            yield encode((Head.__struct_config__.tag, 1, head.revision, head.time_ms, head.horizon_ms, head.counts))
+        else:
+            yield encode(head)
         for number, table in enumerate(self._tables):
             for rows in table.snapshot():
                 yield encode(Part(rows, number))

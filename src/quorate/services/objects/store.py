@@ -32,9 +32,9 @@ from quorate.services.objects.commands import (
     BORN_BYTES,
     CHECKSUM_BYTES,
     OPAQUE,
+    SWEEP_FORMAT,
     Command,
     Commit,
-    EnableOutbound,
     Postpone,
     Sweep,
     Task,
@@ -42,7 +42,7 @@ from quorate.services.objects.commands import (
     time_of_key,
 )
 from quorate.services.objects.forgotten import ForgottenRanges
-from quorate.services.objects.snapshot import FORMAT_VERSION, Head, SnapshotLoader, SnapshotWriter
+from quorate.services.objects.snapshot import FORMAT_VERSION, TABLES_IN_VERSION_1, Head, SnapshotLoader, SnapshotWriter
 from quorate.services.objects.table import Table
 from quorate.services.objects.task_index import TaskIndex, created_at, owner_of, task_key
 
@@ -140,14 +140,16 @@ class Store:
                 continue
             if isinstance(command, Commit):
                 results.append(self._commit(command, end_key))
+            elif isinstance(command, Postpone):
+                results.append(self._postpone(command))
+            elif self.common_format < SWEEP_FORMAT:
+                results.append(NotTaken(Why.UNREADABLE))
             elif isinstance(command, Sweep):
                 results.append(self._sweep(command))
                 end_key = self._end_key()
-            elif isinstance(command, EnableOutbound):
+            else:
                 self.outbound_paused = False
                 results.append(self.revision)
-            else:
-                results.append(self._postpone(command))
         self._forget(FORGOTTEN_AT_ONCE + 2 * max(len(self.answers) - answers_before, 0))
         return results
 
@@ -173,7 +175,7 @@ class Store:
         for key, _ in commit.answers:
             if answers.get(key) is not None:
                 return NotTaken(Why.ANSWERED, key)
-            if not self.is_timely(key) or end_key <= key < OPAQUE:
+            if not self.is_timely(key) or (key >= end_key and (key < OPAQUE or self.common_format < SWEEP_FORMAT)):
                 return NotTaken(Why.TOO_OLD, key)
         for task in commit.done:
             if not self.has_task(task.encode()):
@@ -198,7 +200,7 @@ class Store:
         for task in commit.done:
             self._end_task(task.encode())
         room = SWEPT_AT_ONCE
-        for key in commit.deleted:
+        for key in commit.deleted if self.common_format >= SWEEP_FORMAT else ():
             room -= self._cancel_tasks(key, revision, room)
         for number, asked in enumerate(commit.tasks):
             self._add_task(asked, task_key(self.time_ms, revision, number))
@@ -259,6 +261,8 @@ class Store:
             self._end_task(replaced)
         if not task.later.url:
             return
+        if task.later.is_timer and self.common_format < SWEEP_FORMAT:
+            task = msgspec.structs.replace(task, later=msgspec.structs.replace(task.later, is_timer=False))
         self.tasks.put(key, self.revision, _encode_task(task))
         self._index.add(task, key)
 
@@ -351,12 +355,17 @@ class Store:
     def _tables(self) -> tuple[Table, ...]:
         return self.objects, self.answers, self.tasks, self.deletions, self.retained
 
+    def _tables_of_format(self) -> tuple[Table, ...]:
+        """Return the tables that every member knows. The others are empty."""
+        return self._tables() if self.common_format >= SWEEP_FORMAT else self._tables()[:TABLES_IN_VERSION_1]
+
     def snapshot(self) -> SnapshotWriter:
         """The state as of this call, in slices.  At most one is open at a time; close it or exhaust it."""
-        counts = tuple(map(len, self._tables()))
+        tables = self._tables_of_format()
+        counts = tuple(map(len, tables))
         forgotten = None if self.forgotten is None else tuple(self.forgotten.ranges)
         head = Head(
-            FORMAT_VERSION,
+            FORMAT_VERSION if self.common_format >= SWEEP_FORMAT else 1,
             self.revision,
             self.time_ms,
             self.horizon_ms,
@@ -366,7 +375,7 @@ class Store:
             self.opaque_bytes,
             self.outbound_paused,
         )
-        return SnapshotWriter(head, self._tables())
+        return SnapshotWriter(head, tables)
 
     def restore(self) -> SnapshotLoader:
         index = TaskIndex()
@@ -396,7 +405,7 @@ class Store:
                 self.objects.put(key, self.revision, row[1])
 
     def parts(self) -> Iterator[bytes]:
-        for number, table in enumerate(self._tables()):
+        for number, table in enumerate(self._tables_of_format()):
             for start, end in table.ranges():
                 yield msgspec.msgpack.encode((number, start, end))
 

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from quorate.services.interface import Group, Refused
-from quorate.services.objects.commands import Sweep
+from quorate.services.objects.commands import SWEEP_FORMAT, Sweep
 from quorate.services.objects.store import FAST_MS, KEPT_MS, Result, Store
 
 MAX_AHEAD_MS: Final = KEPT_MS // 2
@@ -29,7 +29,7 @@ class Sweeper:
         self._is_in_flight = False
 
     def tick(self) -> None:
-        if self._is_in_flight or not self._is_leader():
+        if self._is_in_flight or not self._is_leader() or self._group.format() < SWEEP_FORMAT:
             return
         store, wall_ms = self._store, self._group.wall_ms()
         ahead_ms = store.time_ms - store.next_free_ms(wall_ms)

@@ -18,7 +18,7 @@ import msgspec
 
 from quorate.objects.messages import Call, CallsDone, ObjectName, Read, RunDone, Send, Sent
 from quorate.services.interface import Group, Refused
-from quorate.services.objects.commands import Commit, EnableOutbound, Postpone, Task, object_key
+from quorate.services.objects.commands import SWEEP_FORMAT, Commit, EnableOutbound, Postpone, Task, object_key
 from quorate.services.objects.lines import Asked, Lines
 from quorate.services.objects.outcome import OVER_QUOTA, Outcome, may_pass
 from quorate.services.objects.store import Result, Store
@@ -106,6 +106,8 @@ class Tasks:
 
     async def enable_outbound(self) -> bool:
         """See `services.interface.OutboundSender`."""
+        if self._group.format() < SWEEP_FORMAT:
+            return True  # only a restore pauses requests, and it also raises the format
         loop = asyncio.get_running_loop()
         ended: asyncio.Future[None] = loop.create_future()
         ending = _Ending(lambda: None if ended.done() else ended.set_result(None))

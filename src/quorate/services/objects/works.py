@@ -7,6 +7,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeAlias
 
+from msgspec.structs import replace
+
 from quorate.objects.interface import Worker
 from quorate.objects.messages import (
     Call,
@@ -20,6 +22,7 @@ from quorate.objects.messages import (
     Sent,
     Stop,
     ToWorker,
+    without_shared_positions,
 )
 from quorate.services.objects.table import Row
 
@@ -32,7 +35,9 @@ MAX_CACHED: Final = 10_000
 class Works:
     """Of one node."""
 
-    def __init__(self, worker: Worker) -> None:
+    def __init__(self, worker: Worker, format: Callable[[], int]) -> None:
+        """`format` returns the cluster's format (`Group.format`), in which the worker's states are passed on."""
+        self._format: Final = format
         self.catalogue: Catalogue | None = None
         """None until the worker has loaded the code.  What it is asked for before that waits."""
         self.loaded: Final = asyncio.Event()
@@ -81,7 +86,7 @@ class Works:
         if told is not None:
             if not isinstance(message, Read):
                 del self._heard[message.work]
-            told(message)
+            told(message if self._format() >= 4 else _in_format_3(message))
 
     # --- calls, with a state that the worker may have already ----------------------------------
 
@@ -127,3 +132,13 @@ class Works:
         # Later work for the same object replaces that state, so offering its tag would only cost a round trip.
         if done.cache_tag and cached is not None and cached[0] == done.work:
             self._cached[target] = (done.work, revision, done.cache_tag)
+
+
+def _in_format_3(message: CallsDone | Read | RunDone | Sent) -> CallsDone | Read | RunDone | Sent:
+    """Return the message with states that the workers of the previous release can read."""
+    if isinstance(message, CallsDone) and message.state:
+        return replace(message, state=without_shared_positions(message.state))
+    if isinstance(message, RunDone):
+        writes = [replace(each, state=each.state and without_shared_positions(each.state)) for each in message.writes]
+        return replace(message, writes=tuple(writes))
+    return message
