@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import socket
 from collections.abc import Callable, Coroutine
@@ -13,6 +14,7 @@ import pytest
 import uvloop
 
 from quorate.net.accepting import listen
+from tests.net.grpc.bad_clients import until
 
 HOST = "127.0.0.1"
 CROWD = 200
@@ -75,3 +77,20 @@ def test_a_lack_of_descriptors_is_told_once(monkeypatch: pytest.MonkeyPatch, cap
     with caplog.at_level(logging.ERROR):
         uvloop.run(work())
     assert caplog.messages == ["connections cannot be accepted: [Errno 24] Too many open files"]
+
+
+def test_asyncio_reports_a_lack_of_descriptors_once_per_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+    def accept(_: socket.socket) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    async def work() -> None:
+        reports: list[dict[str, Any]] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: reports.append(context))
+        server = await listen(asyncio.Protocol, HOST, 0)
+        monkeypatch.setattr(socket.socket, "accept", accept)
+        with socket.create_connection(server.sockets[0].getsockname()):
+            await until(lambda: bool(reports))
+        server.close()
+        assert len(reports) == 1
+
+    asyncio.run(work())

@@ -47,18 +47,42 @@ async def listen(
     crowd = _Crowd(make)
     loop = asyncio.get_running_loop()
     # With start_serving=True, asyncio yields after it has bound the port, and a cancellation there leaks the socket.
-    server = await loop.create_server(crowd.arrive, host, port, backlog=backlog, start_serving=False)
+    server = await loop.create_server(
+        crowd.arrive, host, port, backlog=1 if _accepts_whole_backlog(loop) else backlog, start_serving=False
+    )
     crowd.server = server
     try:
         for listening in server.sockets:
             if hasattr(listening, "fileno"):
                 _look_after_connections(_own(listening), ahead_bytes)
         if start_serving:
-            await server.start_serving()
+            await start_accepting(server, backlog)
     except BaseException:
         server.close()
         raise
     return server
+
+
+async def start_accepting(server: asyncio.Server, backlog: int = BACKLOG) -> None:
+    """Start a server that `listen` returned with `start_serving=False`."""
+    await server.start_serving()
+    if _accepts_whole_backlog(asyncio.get_running_loop()):
+        for listening in server.sockets:
+            own = _own(listening)
+            try:
+                own.listen(backlog)
+            finally:
+                own.detach()
+
+
+def _accepts_whole_backlog(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether the loop calls `accept` up to `backlog` times per iteration, as asyncio's own loop does.
+
+    Without free file descriptors, each of these calls logs a traceback and starts a retry timer, and the retries
+    multiply until the loop does nothing else.  So this loop is given a backlog of 1, and the socket gets the real one
+    afterwards.
+    """
+    return isinstance(loop, asyncio.SelectorEventLoop)
 
 
 def _own(listening: Any) -> socket.socket:

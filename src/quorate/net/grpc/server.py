@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, cast
 
-from quorate.net.accepting import listen
+from quorate.net.accepting import listen, start_accepting
 from quorate.net.containment import report_contained
 from quorate.net.credentials import Credentials
 from quorate.net.grpc.calls import Method, ServerOptions
@@ -150,7 +150,7 @@ class GrpcServer:
 
     async def start_serving(self) -> None:
         assert self._server is not None
-        await self._server.start_serving()
+        await start_accepting(self._server)
 
     @property
     def port(self) -> int:

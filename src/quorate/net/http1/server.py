@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final
 
-from quorate.net.accepting import listen
+from quorate.net.accepting import listen, start_accepting
 from quorate.net.credentials import Credentials
 from quorate.net.http1.connection import HttpConnection
 from quorate.net.http1.messages import Answer, Answering, BadRequest, Reply, Request, bad_request, json_answer
@@ -90,7 +90,7 @@ class HttpServer:
 
     async def start_serving(self) -> None:
         assert self._server is not None
-        await self._server.start_serving()
+        await start_accepting(self._server)
 
     def adopt(self, transport: asyncio.Transport, data: bytes) -> None:
         """Go on with a connection on which this has come."""

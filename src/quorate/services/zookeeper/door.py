@@ -30,7 +30,7 @@ from operator import attrgetter
 from typing import Final
 
 from quorate.consensus.replica import Leadership, NodeId
-from quorate.net.accepting import listen
+from quorate.net.accepting import listen, start_accepting
 from quorate.net.own_turns import own_turns
 from quorate.net.tls import Entrance
 from quorate.net.unsent import Unsent
@@ -159,7 +159,7 @@ class ZooKeeperDoor:
     async def open(self) -> None:
         assert self._server is not None
         self.opened_ms = self.group.now_ms()
-        await self._server.start_serving()
+        await start_accepting(self._server)
 
     async def stop(self) -> None:
         if self._server is not None:
