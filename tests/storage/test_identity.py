@@ -120,6 +120,26 @@ def test_saving_members_in_the_background_keeps_a_concurrent_change(join_after_s
         assert (again.addresses, again.cluster_id) == ({1: "a:4181"}, CLUSTER)
 
 
+def test_saving_members_in_the_background_survives_a_concurrent_change_that_fails() -> None:
+    disk = SimulatedDisk()
+    identity = Identity.open(disk, "paris", 3, OWN, "raft")
+    disk.sync_s = (1.0, 1.0)
+
+    async def save_and_fail_to_join() -> None:
+        saving = asyncio.ensure_future(identity.remember_members_aside({1: "a:4181"}, [1]))
+        await asyncio.sleep(0.5)
+        disk.capacity_bytes = 1
+        with pytest.raises(DiskFull):
+            identity.join(CLUSTER)
+        disk.capacity_bytes = None
+        await saving
+
+    simulation = Simulation(0)
+    simulation.run(simulation.boot("10.0.0.1", "node"), save_and_fail_to_join())
+    again = reloaded(crashed(disk, Random(0)))
+    assert (again.addresses, again.cluster_id) == ({1: "a:4181"}, "")
+
+
 def test_an_identity_may_begin_as_a_recovered_member() -> None:
     disk = SimulatedDisk()
     Identity.create(disk, "paris", 3, OWN, "raft", cluster_id=CLUSTER, formation={3: OWN}, recovered_from=OTHER)

@@ -101,7 +101,8 @@ def checked(data: bytes, name: str) -> bytes:
 
 def replace_file(disk: Disk, path: str, data: bytes) -> None:
     """Write a small file that is afterwards, whatever happens, either the old one or the new one.  Raises OSError."""
-    with _partial_file(disk, path, data) as (partial, file):
+    partial = f"{path}.partial"
+    with _written(disk, partial, data) as file:
         file.sync()
     disk.rename(partial, path)
     disk.sync_folder(_folder_of(path))
@@ -109,18 +110,19 @@ def replace_file(disk: Disk, path: str, data: bytes) -> None:
 
 async def write_partial_aside(disk: Disk, path: str, data: bytes) -> str:
     """Do the first half of `replace_file` without blocking the event loop. Returns the path to rename to `path`."""
-    with _partial_file(disk, path, data) as (partial, file):
+    # Not the temporary file of `replace_file`, which may run during the sync and fail after truncating it.
+    partial = f"{path}.background.partial"
+    with _written(disk, partial, data) as file:
         await file.sync_aside()
     return partial
 
 
 @contextmanager
-def _partial_file(disk: Disk, path: str, data: bytes) -> Iterator[tuple[str, File]]:
-    partial = f"{path}.partial"
-    with closing(disk.open(partial, create=True)) as file:
+def _written(disk: Disk, path: str, data: bytes) -> Iterator[File]:
+    with closing(disk.open(path, create=True)) as file:
         file.truncate(0)
         file.write_at(0, data)
-        yield partial, file
+        yield file
 
 
 def settle_names(disk: Disk, folders: tuple[str, ...]) -> None:
