@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
+import socket
+import ssl
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,6 +15,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from quorate.cli.access import Access
+from quorate.cli.cluster_view import ClusterView, view_members
 from quorate.cli.config_template import (
     NodeSpec,
     default_template,
@@ -19,6 +25,7 @@ from quorate.cli.config_template import (
     render_node_config,
     start_command,
 )
+from quorate.cli.exposure import more_open
 from quorate.cli.main import main
 from quorate.cli.node import EPILOG
 from quorate.node.addresses import parse_address
@@ -144,6 +151,23 @@ def test_status_flags_a_node_that_is_more_open(settings: dict[str, Any], message
         result = CliRunner().invoke(main, ["status", "--endpoint", admins[0]])
     assert result.exit_code == (message is not None), result.output
     assert message is None or f"node 2 is more open than nodes 0, 1: its {message}" in result.output
+
+
+@pytest.mark.parametrize(("insecure", "is_flagged"), [([], True), (["admin"], False)], ids=["TLS", "moving to TLS"])
+def test_status_flags_a_node_without_tls_that_it_cannot_query(insecure: list[str], is_flagged: bool) -> None:
+    found = protections(make_config({**PRODUCTION, "insecure": insecure}))
+    with cluster(lambda node, admins: status_of(node, admins, protections=found)) as admins:
+        addresses = dict(enumerate(map(parse_address, admins)))
+        name = status_of(0, admins)["cluster"]
+        peers = asyncio.run(view_members(addresses, Access(), name)).nodes[:2]
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
+        address = parse_address(f"127.0.0.1:{server.getsockname()[1]}")
+        viewing = pool.submit(asyncio.run, view_members({2: address}, Access(ssl.create_default_context()), name))
+        with server.accept()[0] as connection:
+            connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+            messages = more_open(ClusterView((*peers, *viewing.result().nodes)))
+    assert len(messages) == is_flagged
+    assert all("node 2 is more open than nodes 0, 1: its admin port accepts unencrypted" in text for text in messages)
 
 
 def test_status_warns_of_a_node_that_still_trusts_an_old_ca() -> None:

@@ -29,6 +29,8 @@ _UNKNOWN_SIGNER = (18, 19, 20)
 """OpenSSL's codes."""
 _HOST_MISMATCH = (62, 64)
 """OpenSSL's codes for a certificate that names another host or IP address."""
+_PLAINTEXT_REPLY = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
+"""OpenSSL's reasons for a reply that is not a TLS record.  They depend on its version."""
 MAX_PROBLEM_BYTES = 1000
 """Of an answer that is no backup, to be shown."""
 
@@ -173,6 +175,10 @@ class NoAnswer(Exception):
 
 class Unreachable(NoAnswer):
     """The address timed out or has no route.  Unlike a refused connection, this may be a network partition."""
+
+
+class NoTls(NoAnswer):
+    """The address answered a TLS handshake in plaintext."""
 
 
 class NotAllowed(NoAnswer):
@@ -367,7 +373,8 @@ async def _named(question: Awaitable[_Answer], access: Access) -> _Answer:
         hint = "; say with --ca who signs it" if error.verify_code in _UNKNOWN_SIGNER else ""
         raise NoAnswer(f"its certificate is not accepted: {error.verify_message}{hint}") from error
     except ssl.SSLError as error:
-        raise NoAnswer(f"it speaks no TLS, or does not accept the certificate ({error.reason})") from error
+        failure = NoTls if error.reason in _PLAINTEXT_REPLY else NoAnswer
+        raise failure(f"it speaks no TLS, or does not accept the certificate ({error.reason})") from error
     except OSError as error:
         kind = Unreachable if error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH) else NoAnswer
         raise kind(error.strerror or str(error)) from error

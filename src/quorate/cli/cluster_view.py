@@ -15,6 +15,7 @@ from quorate.cli.admin import (
     NodeAnswer,
     NodeStatus,
     NotAllowed,
+    NoTls,
     Unreachable,
     fetch_status,
     find_admin,
@@ -43,6 +44,8 @@ class NodeView:
     problem: str = ""
     is_unreachable: bool = False
     """The request timed out or found no route."""
+    lacks_tls: bool = False
+    """The node answered the TLS handshake in plaintext."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,7 +235,7 @@ async def view_members(
             answer = await fetch_status(admin, access, ANSWER_TIMEOUT_S)
             admins_of(answer.status)
         except NoAnswer as error:
-            return NodeView(node, admin, None, str(error), isinstance(error, Unreachable))
+            return NodeView(node, admin, None, str(error), isinstance(error, Unreachable), isinstance(error, NoTls))
         status = answer.status
         if (status.cluster, status.node) != (cluster, node):
             return NodeView(node, admin, None, f"node {status.node} of cluster {status.cluster} answers there")

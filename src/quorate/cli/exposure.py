@@ -10,6 +10,7 @@ from types import MappingProxyType
 from typing import Final
 
 from quorate.cli.admin import NodeStatus
+from quorate.cli.cluster_view import ClusterView
 
 _CREDENTIALS: Final = frozenset({"certificate", "secret", "token", "login"})
 _WITHOUT: Final = MappingProxyType(
@@ -25,9 +26,17 @@ _WITHOUT: Final = MappingProxyType(
 """Protection -> what a listener does without it, most serious first."""
 
 
-def more_open(statuses: Sequence[NodeStatus]) -> list[str]:
+def more_open(view: ClusterView) -> list[str]:
     """Return one message for each listener that lacks a protection which the same listener has on another node."""
-    messages = []
+    statuses = view.statuses()
+    # A node without TLS cannot report its protections to a command that uses TLS.
+    with_tls = [status.node for status in statuses if "tls" in status.protections.get("admin", ())]
+    messages = [
+        f"node {node.node} is more open than {_nodes(with_tls)}: its admin port {_WITHOUT['tls']}. "
+        "Its other ports could not be checked"
+        for node in view.nodes
+        if node.lacks_tls and with_tls
+    ]
     for status in statuses:
         for listener, own in status.protections.items():
             for protection, consequence in _WITHOUT.items():

@@ -54,7 +54,7 @@ def status(endpoints: Endpoints, as_json: bool) -> None:
     except NoAnswer as error:
         raise no_node_answers(error) from error
     click.echo(json.dumps(as_data(view), indent=2) if as_json else as_text(view))
-    if not view.is_led() or view.refusals() or view.differences() or view.partitions() or more_open(view.statuses()):
+    if not view.is_led() or view.refusals() or view.differences() or view.partitions() or more_open(view):
         sys.exit(EXIT_FAILURE)
 
 
@@ -66,7 +66,7 @@ def as_data(view: ClusterView) -> dict[str, object]:
         "differences": view.differences(),
         "outbound_paused": view.paused_outbound_requests() is not None,
         "partitions": view.partitions(),
-        "more_open": more_open(view.statuses()),
+        "more_open": more_open(view),
         "services": {
             service: {
                 "leader": led.leader,
@@ -149,7 +149,7 @@ def _problems(view: ClusterView) -> Iterator[str]:
         if end_s < time.time() + RENEWAL_S:
             end = datetime.fromtimestamp(end_s, UTC)
             yield f"the certificate of node {status.node} ends on {end:%Y-%m-%d at %H:%M} UTC: give it a new one"
-    yield from more_open(view.statuses())
+    yield from more_open(view)
     yield from extra_cas(view.statuses())
     yield from view.partitions()
     yield from view.refusals()
