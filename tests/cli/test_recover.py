@@ -100,6 +100,7 @@ def test_yes_asks_nothing(data: Path) -> None:
 def test_recover_bumps_the_zxid_and_expires_sessions(data: Path) -> None:
     result = recover("--data", data, "--yes")
     assert "Revisions were advanced by 1,000,000,000" in result.output
+    assert "--bump-revision 2000000000" in result.output
     with closing(RealDisk(data)) as disk:
         store = zookeeper_state(disk)
     assert store.zxid > 1_000_000_002 and not store.sessions

@@ -53,4 +53,8 @@ def describe_bump(services: tuple[str, ...], revision_bump: int) -> str:
     if not revision_bump:
         return "Revisions were not advanced. If a write was lost, fencing tokens repeat and clients stay stale.\n\n"
     lines = "".join(f"- {effects[service]}\n" for service in services)
-    return f"Revisions were advanced by {revision_bump:,}, so fencing tokens keep growing.\n{lines}\n"
+    return (
+        f"Revisions were advanced by {revision_bump:,}, so fencing tokens keep growing.\n{lines}"
+        "If clients have already used another copy made from this data or from newer data, tokens can still go back.\n"
+        f"Start again with a larger amount than that copy had, for example --bump-revision {2 * revision_bump}.\n\n"
+    )
