@@ -31,7 +31,7 @@ MUTANTS: Final = (
     _etcd(
         "missing_key_has_an_empty_value",
         "a missing key has no value to compare: it passes for one whose value is empty",
-        Change(_TRANSACTIONS, "(compare.target != pb.Compare.VALUE and holds(", "(holds("),
+        Change(_TRANSACTIONS, "return compare.target != pb.Compare.VALUE and holds(", "return holds("),
     ),
     _etcd(
         "empty_value_never_compared",

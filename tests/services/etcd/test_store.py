@@ -289,6 +289,48 @@ def test_compares_that_look_at_more_than_anybody_should_wait_for_are_refused(
     assert store.digest() == before
 
 
+@pytest.fixture
+def large_range(store: Store, monkeypatch: pytest.MonkeyPatch) -> pb.Compare:
+    """Return a compare that holds for 20 keys, which is too many to compare without a pause."""
+    for name, value in {"MAX_COMPARED": 5, "COMPARED_PER_STEP": 3, "MAX_COMPARED_IN_STEPS": 70}.items():
+        monkeypatch.setattr(f"quorate.services.etcd.transactions.{name}", value)
+    store.common_format = 4
+    for number in range(20):
+        put(store, b"k%02d" % number, b"old")
+    return compare(b"k", b"l", target=pb.Compare.VERSION, version=1)
+
+
+def test_large_compares_run_in_steps_from_format_4_on(store: Store, large_range: pb.Compare) -> None:
+    write = pb.PutRequest(key=b"done", value=b"1")
+    absent = compare(b"x", target=pb.Compare.VERSION, version=1)
+    nested = [pb.TxnRequest(compare=[each]) for each in (absent, large_range, absent)]
+    request = pb.TxnRequest(compare=[large_range], success=map(operation, (*nested, write)))
+    assert store.apply([command_of(request)], 1) == []
+    response = apply(store, request)
+    assert response.succeeded and keys_and_values(store, b"done") == [(b"done", b"1")]
+    assert [each.response_txn.succeeded for each in response.responses[:3]] == [False, True, False]
+    assert txn(store, write, compare=(large_range,) * 4) is EtcdError.TOO_MUCH_TO_COMPARE
+    store.common_format = 3
+    assert txn(store, write, compare=(large_range,)) is EtcdError.TOO_MUCH_TO_COMPARE
+    store.common_format = 4
+    put(store, b"k19")
+    assert not txn(store, write, compare=(large_range,) * 2).succeeded
+
+
+def test_large_compares_of_a_read_only_transaction_see_one_revision(store: Store, large_range: pb.Compare) -> None:
+    reads = pb.RangeRequest(key=b"k19"), pb.RangeRequest(key=b"k", range_end=b"l")
+    reading, revision = store.txn(pb.TxnRequest(compare=[large_range], success=map(operation, reads))), store.revision
+    reading.step(1)
+    reading.step(1)
+    put(store, b"k19", b"new")
+    delete(store, b"k10")
+    compact(store, store.revision)
+    sweep(store)
+    response = response_of(reading.finish(), pb.TxnResponse)
+    assert response.succeeded and response.header.revision == revision
+    assert [[kv.value for kv in each.response_range.kvs] for each in response.responses] == [[b"old"], [b"old"] * 20]
+
+
 @pytest.mark.parametrize("result", range(4))
 def test_no_compare_holds_of_a_value_that_is_not_there(store: Store, result: Any) -> None:
     assert not txn(store, compare=(compare(b"a", target=pb.Compare.VALUE, value=b"", result=result),)).succeeded

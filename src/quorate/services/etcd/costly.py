@@ -11,7 +11,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
-from quorate.services.etcd.transactions import MAX_COMPARED, Cost
+from quorate.services.etcd.transactions import MAX_COMPARED, MAX_COMPARED_IN_STEPS, Cost
 
 T = TypeVar("T")
 
@@ -65,7 +65,7 @@ class Costly(Generic[T]):
         self.count -= 1
         share = cost.operations
         if cost.is_rated and self._is_wanted(command):
-            self._credit -= min(cost.versions, MAX_COMPARED)
+            self._credit -= min(cost.versions, MAX_COMPARED_IN_STEPS)
             share = max(share, MIN_RATED_SHARE)
         self._shares[command] = share
         self._under_way += share

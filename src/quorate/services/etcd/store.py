@@ -47,6 +47,7 @@ from quorate.services.etcd.transactions import (
     Plan,
     Planner,
     Run,
+    compare_in_steps,
     count_keys,
     delete_keys,
     deleted_keys,
@@ -421,8 +422,11 @@ class Store:
         while self._unfinished is not None:
             yield PIECE
         work = self._work
-        result = self._transact(request)
-        assert isinstance(result, Result), "what only reads takes no steps"
+        result = self._transact(request, may_pause=True)
+        if not isinstance(result, Result):
+            yield self._work - work
+            result = yield from result
+            work = self._work
         if result.answer is None:
             return result
         pin = self._pin(result.answer)
@@ -573,7 +577,7 @@ class Store:
         return self._answer(Answer(self.revision - 1, 1, Changed(2, self.revision, b"", [before]), None))
 
     def _answer(self, answer: Answer) -> Result:
-        return Result(self.revision, b"", answer=answer)
+        return Result(answer.revision + bool(answer.changes), b"", answer=answer)
 
     def _delete_range(self, entry: bytes) -> Result | Steps[Result]:
         request = pb.DeleteRangeRequest.FromString(entry[1:])
@@ -600,23 +604,42 @@ class Store:
         self._work += len(entry) // APPLIED_BYTES
         if not self._takes_puts and put_bytes(request):
             return self._refuse(EtcdError.NO_SPACE)
-        return self._transact(request)
+        return self._transact(request, may_pause=self.common_format >= 4)
 
-    def _transact(self, request: pb.TxnRequest) -> Result | Steps[Result]:
+    def _transact(self, request: pb.TxnRequest, *, may_pause: bool) -> Result | Steps[Result]:
+        """`may_pause`: make large compares in steps. Replicas of format 3 refuse them instead."""
         planner = Planner(self._keyspace)
         try:
             way = planner.plan(request)
         except Refusal as refusal:
+            if may_pause and refusal.error is EtcdError.TOO_MUCH_TO_COMPARE:
+                return self._transact_in_steps(request)
             return self._refuse(refusal.error)
         finally:
             self._work += planner.compared + OPERATION_COST * planner.operations
-        error = find_error(self._keyspace, way, self.revision, self.compacted_revision)
+        return self._execute(way, self.revision)
+
+    def _transact_in_steps(self, request: pb.TxnRequest) -> Steps[Result]:
+        """Commands are applied between the steps of a read-only transaction, so it keeps to one pinned revision."""
+        keyspace, revision = self._keyspace, self.revision
+        _pin = self._pins.pin(revision)
+        try:
+            outcomes = yield from compare_in_steps(View(keyspace, revision), request)
+            way = Planner(keyspace, iter(outcomes)).plan(request)
+        except Refusal as refusal:
+            return self._refuse(refusal.error)
+        # A snapshot may have replaced the state during a read.
+        outcome = self._execute(way, revision) if keyspace is self._keyspace else self._transact_in_steps(request)
+        return outcome if isinstance(outcome, Result) else (yield from outcome)
+
+    def _execute(self, way: Plan, revision: int) -> Result | Steps[Result]:
+        error = find_error(self._keyspace, way, revision, self.compacted_revision)
         if error is not None:
             return self._refuse(error)
-        return self._change(self._run(way), deleted_keys(self._keyspace, way))
+        return self._change(self._run(way, revision), deleted_keys(self._keyspace, way))
 
-    def _run(self, way: Plan) -> Steps[Result]:
-        run = Run(self._keyspace, self.revision, self.deleted_at_once)
+    def _run(self, way: Plan, revision: int) -> Steps[Result]:
+        run = Run(self._keyspace, revision, self.deleted_at_once)
         branch = yield from run.run(way)
         if run.changes:
             self._end_revision()

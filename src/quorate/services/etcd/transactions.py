@@ -10,6 +10,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import takewhile
 from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -23,11 +24,14 @@ from quorate.services.etcd.lease_table import Lease
 from quorate.services.etcd.pieces import SORTING_COST
 from quorate.services.etcd.reading import end_of
 from quorate.services.etcd.versions import VERSION_OVERHEAD_BYTES, Version
+from quorate.services.etcd.views import View
 from quorate.services.steps import SORTED_AT_ONCE, Steps, batches, sort_keys
 
 MAX_COMPARED: Final = 10_000
-"""Versions that the compares of a transaction may look at, one for each KiB of a value: a few milliseconds, on every
-replica."""
+"""Versions that a transaction may compare without a pause, plus one for each KiB of a value: a few milliseconds."""
+MAX_COMPARED_IN_STEPS: Final = 500_000
+"""The same for `compare_in_steps`. The event loop keeps running, but later writes wait for a fraction of a second."""
+COMPARED_PER_STEP: Final = 1_000
 ABSENT: Final = Version(b"", b"", 0, 0, 0, 0)
 """What a key is compared as where it is not there."""
 
@@ -122,7 +126,7 @@ class Cost(NamedTuple):
     operations: int
     """Compares and nested operations count, too."""
     versions: int
-    """Work in compared versions, up to about MAX_COMPARED.  Other puts, reads and deleted keys do not count."""
+    """Work in compared versions, up to about MAX_COMPARED_IN_STEPS. Other puts, reads and deleted keys do not count."""
 
     @property
     def is_rated(self) -> bool:
@@ -143,9 +147,8 @@ def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> Cost:
         for compare in txn.compare[:]:
             operations += 1
             versions += ITEM_COST
-            if compare.range_end and versions < MAX_COMPARED:
-                keys = keyspace.live.count(compare.key, end_of(compare.range_end))
-                versions += FREE_VERSIONS + keys * (1 + (len(compare.value) >> 10))
+            if compare.range_end and versions < MAX_COMPARED_IN_STEPS:
+                versions += FREE_VERSIONS + _range_cost(keyspace, compare)
         for operation in txn.success[:] + txn.failure[:]:
             operations += 1
             kind = operation.WhichOneof("request")
@@ -159,11 +162,23 @@ def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> Cost:
     return Cost(operations, versions)
 
 
+def _range_cost(keyspace: Keyspace, compare: pb.Compare) -> int:
+    end = end_of(compare.range_end)
+    cost = keyspace.live.count(compare.key, end) * (1 + (len(compare.value) >> 10))
+    if cost <= MAX_COMPARED:
+        return cost
+    # A test for an empty range ends at the first key, however large the range is.
+    first = keyspace.find(keyspace.live.take(compare.key, end, 1), LAST_REVISION)
+    return cost if all(map(_condition(compare), first)) else MAX_COMPARED
+
+
 class Planner:
     """Makes the compares."""
 
-    def __init__(self, keyspace: Keyspace) -> None:
+    def __init__(self, keyspace: Keyspace, outcomes: Iterator[bool] | None = None) -> None:
+        """`outcomes` are the results of `compare_in_steps`, if the compares have already been made."""
         self._keyspace = keyspace
+        self._outcomes = outcomes
         self.compared = 0
         """As MAX_COMPARED counts."""
         self.operations = 0
@@ -171,7 +186,7 @@ class Planner:
 
     def plan(self, request: pb.TxnRequest) -> Plan:
         """Raises Refusal: TOO_MUCH_TO_COMPARE; KEY_NOT_FOUND, etcd's word for it, where an operation is empty."""
-        succeeded = all(map(self._holds, request.compare))
+        succeeded = all(map(self._holds, request.compare)) if self._outcomes is None else next(self._outcomes)
         branch = request.success if succeeded else request.failure
         self.operations += len(request.compare) + len(branch)
         steps: list[Step] = []
@@ -212,7 +227,7 @@ class Planner:
             if self.compared > MAX_COMPARED:
                 raise Refusal(EtcdError.TOO_MUCH_TO_COMPARE)
             found = True
-        return found or (compare.target != pb.Compare.VALUE and holds(ABSENT))
+        return found or _holds_if_absent(compare, holds)
 
     def _versions(self, key: bytes, range_end: bytes) -> Iterator[list[Version]]:
         """Of a key (`range_end` empty) or of a range, by key, as far as somebody looks."""
@@ -222,6 +237,53 @@ class Planner:
                 yield keyspace.find(keys, LAST_REVISION)
         elif (version := keyspace.latest(key)) is not None:
             yield [version]
+
+
+def compare_in_steps(view: View, request: pb.TxnRequest) -> Steps[list[bool]]:
+    """Make compares that are too large for `Planner`, with pauses.
+
+    Returns:
+        Whether the compares hold, for the transaction and then each nested one that is reached, depth first.
+
+    Raises:
+        Refusal: More than MAX_COMPARED_IN_STEPS versions satisfy the compares.
+    """
+    outcomes: list[bool] = []
+    budget, pending = MAX_COMPARED_IN_STEPS, [request]
+    while pending:
+        txn, succeeded = pending.pop(), True
+        for compare in txn.compare:
+            succeeded, cost = yield from _holds_in_steps(view, compare, budget)
+            budget -= cost
+            if not succeeded:
+                break
+        outcomes.append(succeeded)
+        branch = txn.success if succeeded else txn.failure
+        pending += reversed([each.request_txn for each in branch if each.HasField("request_txn")])
+    return outcomes
+
+
+def _holds_in_steps(view: View, compare: pb.Compare, budget: int) -> Steps[tuple[bool, int]]:
+    """Return whether a compare holds, and its cost. Neither depends on how the keys are split into steps."""
+    holds, value_bytes, cost = _condition(compare), len(compare.value), 0
+    keys: Iterable[bytes] = [compare.key]
+    if compare.range_end:
+        keys, _ = yield from view.keys(compare.key, end_of(compare.range_end), None, False)
+    for batch in batches(keys, max(COMPARED_PER_STEP // (1 + (value_bytes >> 10)), 1)):
+        versions = view.find(batch)
+        passed = [*takewhile(holds, versions)]
+        extra = sum([min(len(version.value), value_bytes) >> 10 for version in passed]) if value_bytes else 0
+        cost += len(passed) + extra
+        if cost > budget:
+            raise Refusal(EtcdError.TOO_MUCH_TO_COMPARE)
+        yield len(batch) + extra
+        if len(passed) < len(versions):
+            return False, cost
+    return cost > 0 or _holds_if_absent(compare, holds), cost
+
+
+def _holds_if_absent(compare: pb.Compare, holds: Callable[[Version], bool]) -> bool:
+    return compare.target != pb.Compare.VALUE and holds(ABSENT)
 
 
 def _condition(compare: pb.Compare) -> Callable[[Version], bool]:
@@ -305,6 +367,8 @@ class Run:
             oldest = revision if revision > 0 else self._before
             self._oldest_revision = min(oldest, self._oldest_revision or oldest)
             return answers.Unread(self.revision, request, self.changes)
+        if revision <= 0 and not self.changes:
+            revision = self._before  # the store may have moved on while a read-only transaction made its compares
         version = keyspace.at(request.key, revision) if revision > 0 else keyspace.latest(request.key)
         return answers.Found(self.revision, request, [] if version is None else [version])
 
