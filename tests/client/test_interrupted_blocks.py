@@ -6,7 +6,7 @@ import contextlib
 import gc
 import itertools
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from types import FrameType
 from typing import Any
@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 
 import quorate
+from quorate.client import handoff
+from quorate.client.recipes.semaphore import Permit
 from tests.processes.cluster import eventually
 
 # A caller that is interrupted right after it has created a coroutine cannot close it.
@@ -29,6 +31,12 @@ def client() -> Iterator[quorate.Client]:
     with quorate.Server() as server, quorate.Client(server.address) as client:
         client.get("connect")
         yield client
+
+
+@pytest.fixture(autouse=True)
+def poll_at_a_constant_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the event loop check statements in the order in which they began."""
+    monkeypatch.setattr(handoff, "LONGEST_POLL_S", handoff.FIRST_POLL_S)
 
 
 def is_interrupted(work: Callable[[], object], step: int) -> bool:
@@ -51,6 +59,11 @@ def is_interrupted(work: Callable[[], object], step: int) -> bool:
         sys.setprofile(None)
         gc.enable()
     return False
+
+
+def interrupt_next_call(frame: FrameType, event: str, argument: object) -> None:
+    if event == "call":
+        raise TimeLimit
 
 
 def use(manager: Any) -> None:
@@ -111,29 +124,68 @@ def test_an_interrupted_get_returns_the_job(client: quorate.Client) -> None:
 def test_a_job_whose_exit_is_interrupted_is_retried(client: quorate.Client) -> None:
     jobs = client.queue("exit")
     jobs.put("only")
-
-    def interrupt(frame: FrameType, event: str, argument: object) -> None:
-        if event == "call":
-            raise TimeLimit
-
     with pytest.raises(TimeLimit), jobs.get(timeout=20) as first:
-        sys.setprofile(interrupt)
+        sys.setprofile(interrupt_next_call)
     with jobs.get(timeout=20) as second:
         assert (first.held, second.attempt) == (False, 2)
 
 
+def wait_for_supervision(client: quorate.Client) -> None:
+    """Return when the event loop has checked all earlier statements: it has then released a later, interrupted one."""
+    lock = client.lock("interrupted")
+    with contextlib.suppress(TimeLimit), lock:
+        sys.setprofile(interrupt_next_call)
+    eventually(lambda: not lock.held, "the interrupted lock is released")
+
+
 def test_a_lock_that_is_entered_without_a_statement_stays_held(client: quorate.Client) -> None:
     manual, stacked, plain = (client.lock(name) for name in ("manual", "stacked", "plain"))
-    assert hasattr(manual, "__exit__")
+    bound_exit = manual.__exit__
     manual.__enter__()
+    del bound_exit
     with contextlib.ExitStack() as stack, plain:
         stack.enter_context(stacked)
-        # Once this lock, whose `__exit__` is dropped, has been released, the earlier ones have been checked too.
-        dropped = client.lock("dropped")
-        bound_exit = dropped.__exit__
-        dropped.__enter__()
-        del bound_exit
-        eventually(lambda: not dropped.held, "the dropped lock is released")
+        wait_for_supervision(client)
         assert manual.held and stacked.held and plain.held
     manual.__exit__(None, None, None)
     assert not manual.holders()
+
+
+def test_generators_that_share_a_semaphore_release_their_own_permits(client: quorate.Client) -> None:
+    semaphore = client.semaphore("generators", limit=2)
+
+    def download() -> Generator[Permit, None, None]:
+        with semaphore as permit:
+            yield permit
+
+    first, second = download(), download()
+    permits = next(first), next(second)
+    first.close()
+    wait_for_supervision(client)
+    assert [permit.held for permit in permits] == [False, True]
+    second.close()
+    assert not semaphore.holders()
+
+
+def test_a_generator_keeps_its_lock_while_the_garbage_collector_closes_it(client: quorate.Client) -> None:
+    lock, held = client.lock("collected"), []
+
+    def rows(cycle: list[object]) -> Iterator[None]:
+        with lock:
+            try:
+                yield
+            finally:
+                wait_for_supervision(client)
+                held.append(lock.held)
+
+    cycle: list[Any] = []
+    cycle.append(rows(cycle))
+    next(cycle[0])
+    gc.disable()  # otherwise another thread could be the one that collects it
+    try:
+        del cycle
+        gc.collect()
+    finally:
+        gc.enable()
+    assert held == [True]
+    assert not lock.holders()

@@ -6,17 +6,19 @@ issue 74174).  The client keeps its leases alive, so a leaked lock would stay he
 
 The event loop's thread runs no signal handlers, so it supervises the caller instead.  A `with` statement keeps the
 bound `__exit__` on the interpreter's stack and drops it when the statement ends, however that happens.  `tracked_exit`
-makes that a new object for each statement, and the loop polls a weak reference to it.  A weakref callback would run in
-the caller's thread, where a signal could interrupt it too.
+makes that a new object for each statement, and the loop polls whether it still exists.  A finalizer would run in the
+caller's thread, where a signal could interrupt it too.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
-import weakref
 from collections.abc import Callable, Coroutine
 from functools import partial
+from inspect import signature
+from opcode import opmap
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from quorate.client.portal import Portal
@@ -26,38 +28,65 @@ F = TypeVar("F", bound=Callable[..., object])
 FIRST_POLL_S: Final = 0.02
 LONGEST_POLL_S: Final = 0.5
 
-Statement: TypeAlias = "weakref.ref[partial[object]]"
-"""A reference that is alive for as long as one `with` statement runs."""
 Release: TypeAlias = Callable[[], object]
 """Starts to release one acquisition, on the event loop.  It does nothing if that acquisition has already ended."""
 
+_WITH_OPCODES: Final = frozenset(opmap[name] for name in ("BEFORE_WITH", "LOAD_SPECIAL") if name in opmap)
+"""The instruction with which a `with` statement looks up `__exit__`.  Python 3.14 replaced the first by the second."""
 _LOOKED_UP: Final = threading.local()
 """Passes the statement from the lookup of `__exit__` to the call of `__enter__`, which follows it immediately."""
+
+
+class Statement:
+    """One execution of a `with` statement."""
+
+    def __init__(self, manager: object) -> None:
+        self.manager_id = id(manager)
+        self.marker = object()
+        """The statement's bound `__exit__` holds the only other reference to this object."""
+        self._own_references = sys.getrefcount(self.marker)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the interpreter still holds the statement's bound `__exit__`."""
+        # Not a weak reference: the garbage collector clears those before it closes an abandoned generator, whose
+        # `finally` clauses still run inside the statement.
+        return sys.getrefcount(self.marker) > self._own_references
 
 
 class _TrackedExit:
     def __init__(self, method: Callable[..., object]) -> None:
         self._method = method
+        self._takes_statement = "statement" in signature(method).parameters
 
     def __get__(self, instance: object, owner: type | None = None) -> Callable[..., object]:
         if instance is None:
             return self._method
         # Unlike a bound method, a partial stays alive during its call, and no frame of a traceback refers to it.
         bound = partial(self._method, instance)
-        _LOOKED_UP.statement = weakref.ref(bound)
+        caller = sys._getframe().f_back
+        # Code that looks up `__exit__` itself may drop the result while the lock is still in use.
+        if caller is not None and caller.f_code.co_code[caller.f_lasti] in _WITH_OPCODES:
+            statement = Statement(instance)
+            vars(bound)["marker"] = statement.marker
+            if self._takes_statement:
+                bound.keywords["statement"] = statement
+            _LOOKED_UP.statement = statement
         return bound
 
 
 def tracked_exit(method: F) -> F:
-    """Decorate `__exit__` so that `__enter__` can call `current_statement`."""
+    """Decorate `__exit__` so that `__enter__` can call `current_statement`.
+
+    If `__exit__` has a parameter named `statement`, it receives the statement that is ending.
+    """
     return cast(F, _TrackedExit(method))
 
 
 def current_statement(manager: object) -> Statement | None:
     """Return the `with` statement that is entering `manager`, or None if `__enter__` was called in another way."""
     statement: Statement | None = vars(_LOOKED_UP).pop("statement", None)
-    bound = None if statement is None else statement()
-    return statement if bound is not None and bound.args[0] is manager else None
+    return statement if statement is not None and statement.is_running and statement.manager_id == id(manager) else None
 
 
 class Handoff:
@@ -106,7 +135,7 @@ class Handoff:
 
     def _poll(self, release: Release, delay_s: float = FIRST_POLL_S) -> None:
         has_returned = self._has_returned  # read first, because the caller's thread sets it last
-        if self._has_failed or (self._statement is not None and self._statement() is None):
+        if self._has_failed or (self._statement is not None and not self._statement.is_running):
             release()
         elif self._statement is not None or not has_returned:
             asyncio.get_running_loop().call_later(delay_s, self._poll, release, min(2 * delay_s, LONGEST_POLL_S))

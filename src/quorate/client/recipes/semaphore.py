@@ -19,6 +19,7 @@ import asyncio
 import threading
 from types import TracebackType
 from typing import Generic, TypeVar
+from weakref import WeakKeyDictionary
 
 from quorate.client.core import Core
 from quorate.client.face import Face, makes, waits
@@ -43,25 +44,20 @@ class _Blocks(Generic[H]):
     """The permits of `with` blocks, by the task or thread that is in them."""
 
     def __init__(self) -> None:
-        self._permits: dict[object, list[tuple[H, Statement | None]]] = {}
+        self._permits: dict[object, list[H]] = {}
         self._changing = threading.Lock()
 
-    def add(self, who: object, permit: H, statement: Statement | None = None) -> H:
+    def add(self, who: object, permit: H) -> H:
         with self._changing:
-            self._permits.setdefault(who, []).append((permit, statement))
+            self._permits.setdefault(who, []).append(permit)
         return permit
 
     def take(self, who: object) -> H:
         with self._changing:
-            # Drop the permits of statements whose `__exit__` was interrupted.  `Handoff` releases them.
-            running = [entry for entry in self._permits.get(who, ()) if entry[1] is None or entry[1]() is not None]
-            if running:
-                self._permits[who] = running
-            else:
-                self._permits.pop(who, None)
+            if who not in self._permits:
                 # A generator may end its block in another task or thread.  Only the number of permits counts then.
-                who = next(other for other in reversed(self._permits) if self._permits[other])
-            permit, _ = self._permits[who].pop()
+                who = next(reversed(self._permits))
+            permit = self._permits[who].pop()
             if not self._permits[who]:
                 del self._permits[who]
             return permit
@@ -111,14 +107,26 @@ class Semaphore(Face[AsyncSemaphore]):
 
     def __init__(self, core: AsyncSemaphore, portal: Portal) -> None:
         super().__init__(core, portal)
+        self._statements: WeakKeyDictionary[Statement, Permit] = WeakKeyDictionary()
+        """A statement must release its own permit, because `Handoff` releases that one when the statement has ended."""
         self._blocks: _Blocks[Permit] = _Blocks()
+        """The permits that were acquired without a `with` statement, for example by `ExitStack`."""
 
     def __enter__(self) -> Permit:
         statement = current_statement(self)
-        return self._blocks.add(threading.get_ident(), self.permit().enter_block(statement), statement)
+        permit = self.permit().enter_block(statement)
+        if statement is None:
+            return self._blocks.add(threading.get_ident(), permit)
+        self._statements[statement] = permit
+        return permit
 
     @tracked_exit
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        where: TracebackType | None,
+        statement: Statement | None = None,
     ) -> None:
-        self._blocks.take(threading.get_ident()).__exit__(kind, error, where)
+        permit = self._blocks.take(threading.get_ident()) if statement is None else self._statements.pop(statement)
+        permit.__exit__(kind, error, where)
