@@ -177,3 +177,29 @@ def test_clients_resynchronize_after_a_restore(tmp_path: Path, kind: type[Restor
 
     with cluster.server:
         asyncio.run(main())
+
+
+def test_config_notices_a_restore_whose_revision_has_caught_up(tmp_path: Path) -> None:
+    """etcd keeps its cluster ID in a restore, so neither the ID nor the revision reveals this one."""
+    cluster = Restorable(tmp_path)
+
+    async def main() -> None:
+        async with two_clients(cluster.server.address) as (client, other):
+            await other.put("quorate/config/shop/color", '"old"')
+            await asyncio.to_thread(cluster.back_up)
+            await client.get("reconnect")
+            config = await client.config("shop")
+            await config.update(color="new")
+            changed = asyncio.Event()
+            config.on_change(lambda settings: changed.set())
+            client._core.etcd.suspend()
+            await asyncio.to_thread(cluster.restore)
+            await other.get("reconnect")
+            for number in range(10):
+                await other.put("filler", number)
+            client._core.etcd.resume()
+            await changed.wait()
+            assert config["color"] == "old"
+
+    with cluster.server:
+        asyncio.run(main())

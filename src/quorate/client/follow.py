@@ -9,11 +9,13 @@ from itertools import groupby
 from typing import TypeAlias
 
 from quorate.client.etcd import EtcdClient
+from quorate.client.etcd_errors import EtcdClientError
 from quorate.client.messages import Event, KeyValue, RangeRequest, WatchCreateRequest
 from quorate.client.values import end_of_prefix, key_text
 from quorate.client.wait_limit import has_passed, wait_limit
 from quorate.client.watch_recovery import RETRY_DELAY_S, CheckedWatch, read_with_retries
 from quorate.errors import Compacted
+from quorate.services.etcd.errors import EtcdError
 
 Keys: TypeAlias = Mapping[bytes, KeyValue]
 
@@ -29,12 +31,15 @@ async def follow(etcd: EtcdClient, prefix: bytes) -> AsyncGenerator[Keys, None]:
     answer = await etcd.read(etcd.range, everything)
     while True:
         keys = {item.key: item for item in answer.kvs}
+        revision, connections = answer.header.revision, etcd.connections
         yield keys
-        after = answer.header.revision + 1
-        request = WatchCreateRequest(key=prefix, range_end=end, start_revision=after, progress_notify=True)
+        request = WatchCreateRequest(key=prefix, range_end=end, start_revision=revision + 1, progress_notify=True)
         watch = CheckedWatch(etcd, request, answer.header)
         try:
             async for response in watch:
+                is_resumed = response.created and not response.canceled and etcd.connections != connections
+                if is_resumed and await _has_diverged(etcd, everything.replaced(revision=revision), keys):
+                    break
                 for _, events in groupby(response.events, key=lambda event: event.kv.mod_revision):
                     for event in events:
                         if event.type == Event.DELETE:
@@ -42,13 +47,35 @@ async def follow(etcd: EtcdClient, prefix: bytes) -> AsyncGenerator[Keys, None]:
                         else:
                             keys[event.kv.key] = event.kv
                     yield keys
-                if response.canceled:
+                if response.events:
+                    revision = response.events[-1].kv.mod_revision
+                elif response.canceled:
                     await asyncio.sleep(RETRY_DELAY_S)  # the server refuses the watch, so poll
+                elif not response.created:
+                    revision = max(revision, response.header.revision)  # a progress notification
         except Compacted:
             pass
         finally:
             watch.cancel()
         answer = await read_with_retries(etcd, everything)
+
+
+async def _has_diverged(etcd: EtcdClient, request: RangeRequest, keys: Keys) -> bool:
+    """Return whether the cluster's history differs from `keys` at the revision of `request`.
+
+    A restored etcd keeps its cluster ID.  Once its revision has caught up, a resumed watch cannot detect the restore.
+    """
+    while True:
+        try:
+            found = (await etcd.range(request)).kvs
+        except EtcdClientError as error:
+            if not error.is_transient:
+                return error.error is not EtcdError.COMPACTED  # the watch itself reports a gap that compaction left
+            await asyncio.sleep(RETRY_DELAY_S)
+        else:
+            return {item.key: (item.mod_revision, item.value) for item in found} != {
+                key: (item.mod_revision, item.value) for key, item in keys.items()
+            }
 
 
 async def follow_until(etcd: EtcdClient, prefix: bytes, test: Callable[[Keys], bool], timeout_s: float | None) -> Keys:
