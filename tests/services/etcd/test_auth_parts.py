@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
@@ -184,6 +185,14 @@ def pem_files(folder: Path, key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey)
     private.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
     public.write_bytes(key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))
     return private, public
+
+
+def test_jwt_with_a_deeply_nested_header_is_invalid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """PyJWT 2.8 parses the header as this test does, and lets the RecursionError escape."""
+    (tmp_path / "key").write_bytes(bytes(32))
+    tokens = JwtTokens(read_keys(f"jwt,sign-method=HS256,priv-key={tmp_path / 'key'}"), guarded_store().accounts, int)
+    monkeypatch.setattr(jwt, "decode", lambda token, *_: json.loads(token))
+    assert tokens.read("[" * 1_000_000, 0) is None
 
 
 def test_a_signed_token_ends_with_its_time_and_with_any_change_of_users(tmp_path: Path) -> None:

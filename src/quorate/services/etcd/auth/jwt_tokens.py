@@ -120,7 +120,7 @@ class JwtTokens:
         options: Any = {"verify_exp": False, "verify_nbf": False, "verify_iat": False, "verify_aud": False}
         try:
             claims = jwt.decode(token, self._keys.checking, [self._keys.method], options)
-        except jwt.PyJWTError:
+        except (jwt.PyJWTError, RecursionError):  # Older PyJWT raises the latter for a deeply nested header.
             return None
         name, revision = claims.get("username"), claims.get("revision")
         start_s, end_s = claims.get("nbf", 0), claims.get("exp", _FOREVER_S)
