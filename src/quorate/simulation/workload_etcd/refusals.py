@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
 from quorate.checking.etcd.records import Finding, Request
@@ -10,8 +11,9 @@ from quorate.services.etcd.errors import EtcdError
 from quorate.simulation.workload_etcd.client import Client
 from quorate.simulation.workload_etcd.comparing import MISSING
 
-ATTEMPTS: Final = 3
-"""A member may still be leaving, and its connections end with it."""
+RETRY_LIMIT_S: Final = 20.0
+"""A membership change may still be in progress. If it removes the leader, the election takes seconds on slow disks."""
+RETRY_DELAY_S: Final = 0.2
 FAR: Final = 1_000
 
 
@@ -31,9 +33,11 @@ async def see_refusals(client: Client, revision: int) -> None:
 
 async def _see_refusal(client: Client, request: Request, error: EtcdError) -> None:
     recorder = client.world.recorder
-    for _ in range(ATTEMPTS):
+    deadline_s = recorder.now_s() + RETRY_LIMIT_S
+    while recorder.now_s() < deadline_s:
         if (await client.etcd.do(request)).error is error:
             recorder.coverage["requests refused at once"] += 1
             return
+        await asyncio.sleep(RETRY_DELAY_S)
     text = f"{type(request).__name__} was not refused as {error.name}, though all is well"
     recorder.late.append(Finding("refusals", text, recorder.now_s(), client.name))
