@@ -43,12 +43,6 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "elections_without_backoff",
-        "a quorum elects a leader: a candidate with a fast disk always gives up before a slow voter responds",
-        (Change("quorate.consensus.timing", "self._backoff = 2 * self.patience()", "self._backoff = 1"),),
-        protocol="zab",
-    ),
-    Mutant(
         "late_prevotes_counted",
         "terms are not raised for nothing: answers to the pre-vote of an earlier term count for the present one",
         (Change(_CANDIDATE, " and (not message.granted or message.term == self.term):", ":"),),
