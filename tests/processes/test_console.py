@@ -121,6 +121,16 @@ def test_an_operator_deletes_a_key_after_a_question(operator: Page, client: quor
     assert client.get("config/old") is None
 
 
+def test_view_reflects_a_write_that_follows_a_cached_response(operator: Page, client: quorate.Client) -> None:
+    fetch_locks = """async () => {
+        const { ask } = await import(new URL("node.js", document.querySelector("script[src]").src));
+        return JSON.stringify(await ask("/-/data?service=etcd&view=lines"));
+    }"""
+    assert "uncached" not in operator.evaluate(fetch_locks)
+    with client.lock("uncached"):
+        assert "uncached" in operator.evaluate(fetch_locks)
+
+
 def click_unlock(page: Page, name: str) -> Locator:
     """Return the button that confirms it."""
     go(page, "locks")

@@ -37,7 +37,7 @@ from quorate.services.showcase import Showcase, as_bytes
 Body = dict[str, Any] | None
 
 KEPT_MS: Final = 1_000
-"""Pages that ask the same within this time get the same answer."""
+"""A view is computed at most once in this time, however many pages request it."""
 MAX_KEPT: Final = 100
 MAX_LOOKING: Final = 4
 """Requests for data that are answered at a time.  Each takes about a millisecond of each turn of the loop."""
@@ -79,8 +79,8 @@ class Console:
         self._now_ms = now_ms
         self._audit = audit
         self._files = read_page("console")
-        self._kept: dict[tuple[str, ...], tuple[int, Answer]] = {}
-        """What was asked -> until when the answer will do, and the answer."""
+        self._kept: dict[tuple[str, ...], tuple[int, int, Answer]] = {}
+        """Cached responses by query: the expiry time, the log position that the response reflects, and the response."""
         self._looking = asyncio.Semaphore(MAX_LOOKING)
 
     def greet(self, request: Request) -> Answering | None:
@@ -127,16 +127,27 @@ class Console:
     # --- data --------------------------------------------------------------------------------
 
     async def _look(self, query: Mapping[str, str], sees_values: bool) -> Answer:
-        async with self._looking:
-            return await self._show_data(query, sees_values)
+        """Return a view that reflects every write applied before this request.
 
-    async def _show_data(self, query: Mapping[str, str], sees_values: bool) -> Answer:
+        A page requests a view again only after the next write, so it would show an outdated response indefinitely.
+        """
         asked = tuple(query.get(name, "") for name in ("service", "view", "path", "after", "search"))
-        key, now_ms = (*asked, str(sees_values)), self._now_ms()
-        until_ms, kept = self._kept.get(key, (0, None))
-        if kept is not None and now_ms < until_ms:
-            return kept
-        service, view, path, after, search = asked
+        key, needed = (*asked, str(sees_values)), self._position(asked[0])
+        until_ms, position, _ = self._kept.get(key, (0, needed, None))
+        if position < needed and (wait_ms := until_ms - self._now_ms()) > 0:
+            await asyncio.sleep(wait_ms / 1000)
+        async with self._looking:
+            until_ms, position, kept = self._kept.get(key, (0, 0, None))
+            if kept is not None and position >= needed and self._now_ms() < until_ms:
+                return kept
+            return await self._show_data(key, sees_values)
+
+    def _position(self, service: str) -> int:
+        return next((group.applied_position for group in self._groups() if group.service_name == service), 0)
+
+    async def _show_data(self, key: tuple[str, ...], sees_values: bool) -> Answer:
+        service, view, path, after, search, _ = key
+        now_ms, position = self._now_ms(), self._position(service)
         case = self._showcase(service)
         found: Awaitable[Any]
         match view:
@@ -154,7 +165,7 @@ class Console:
         if view != "item":  # which is large, and seldom asked for twice
             if len(self._kept) >= MAX_KEPT:
                 self._kept.clear()
-            self._kept[key] = now_ms + KEPT_MS, answer
+            self._kept[key] = now_ms + KEPT_MS, position, answer
         return answer
 
     def _showcase(self, service: str) -> Showcase:
