@@ -6,6 +6,7 @@ Leaving `with Server()` raises NodeStopped if the node has failed.
 from __future__ import annotations
 
 import gzip
+import os
 import socket
 import struct
 from contextlib import suppress
@@ -46,6 +47,7 @@ def test_pipelined_http_request(monkeypatch: pytest.MonkeyPatch) -> None:
         send_until_closed(server.address, first + second)
 
 
+@pytest.mark.skipif("QUORATE_COMPILED" in os.environ, reason="methods of compiled classes cannot be replaced")
 def test_postponed_grpc_request(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GrpcServer, "is_full", True)
     monkeypatch.setattr(ServerConnection, "_decode_postponed", raise_bug)

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from quorate.formats import NEWEST, OLDEST
 from quorate.net.frames import FrameEncoder
 from quorate.net.handshake import WIRE_VERSION, Hello, Purpose, Unwelcome
 from quorate.node.addresses import Address
@@ -169,6 +170,7 @@ def hello(target: Node, **changes: Any) -> bytes:
         admin="127.0.0.1:1",
         address=str(target.config.members[other]),
         formation={},
+        formats=(OLDEST, NEWEST),
     )
     return bytes(FrameEncoder().encode(msgspec.structs.replace(proper, **changes)))
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from quorate.net.errors import ContainedError
 from quorate.net.grpc.calls import Call, Method, ServerOptions, StreamHandler, Streaming, Unary
 from quorate.net.grpc.client import Channel, NotSentError
 from quorate.net.grpc.server import GrpcServer
@@ -383,7 +384,8 @@ def test_a_services_mistake_with_one_client_leaves_the_others_alone() -> None:
         assert waiting["trap"].unsent_bytes() > 100_000
         waiting["good"].reply(b"unharmed")
         assert await answer == b"unharmed"
-        assert [str(mistake) for mistake in mistakes] == ["a mistake"]
+        (reported,) = mistakes
+        assert isinstance(reported, ContainedError) and str(reported.__cause__) == "a mistake"
         for client in clients:
             await client.close()
         await server.stop()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,9 @@ import pytest
 from tests.client.conftest import etcd_35
 from tests.services.etcd.peer import Etcd, Peer, Quorate, etcdctl
 from tests.services.etcd.sessions import Session, compare
+
+ETCD_HEALTH_INTERVAL_S = 5.0
+"""etcd refuses to remove a member until its peers have been connected for this long."""
 
 pytestmark = pytest.mark.processes
 
@@ -96,6 +100,8 @@ def test_three_nodes(tmp_path: Path) -> None:
             assert leader_and_follower(peer, tool)[0] == follower
             session.run("endpoint health --cluster")
             session.member = leader
+            if peer is etcd:
+                time.sleep(ETCD_HEALTH_INTERVAL_S)
             session.run("member remove {member}")
     compare(sessions)
 

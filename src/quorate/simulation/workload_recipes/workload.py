@@ -15,6 +15,8 @@ from quorate.simulation.under_test import WatchedService
 from quorate.simulation.workload_recipes import holdings, meetings, numbers, operators, queues, views
 from quorate.simulation.workload_recipes.player import CALL_LIMIT_S, Activity, Arena, Player
 
+INSPECTION_CALL_LIMIT_S: Final = 15.0
+"""The final inspection must not time out. A node whose disk stays slow can take several seconds to serve a read."""
 LOOK_S: Final = 0.1
 LONGEST_LEASE_S: Final = 20.0
 """With a moment more.  What the recipes choose themselves is 10 s."""
@@ -50,8 +52,8 @@ async def live(arena: Arena, world: ClientWorld) -> None:
                     await asyncio.sleep(LOOK_S)
 
 
-def _client(world: ClientWorld) -> AsyncClient:
-    return AsyncClient(world.servers, random=world.random, wall_clock=world.wall_clock, timeout=CALL_LIMIT_S)
+def _client(world: ClientWorld, timeout_s: float = CALL_LIMIT_S) -> AsyncClient:
+    return AsyncClient(world.servers, random=world.random, wall_clock=world.wall_clock, timeout=timeout_s)
 
 
 async def _insist(player: Player) -> None:
@@ -68,7 +70,7 @@ async def _insist(player: Player) -> None:
 
 async def inspect(arena: Arena, world: ClientWorld) -> None:
     """Nothing may be left of programs that are gone, a little after their leases have run out."""
-    async with _client(world) as client:
+    async with _client(world, INSPECTION_CALL_LIMIT_S) as client:
         until_s = world.now_s() + LONGEST_LEASE_S
         while left := [entry.key async for entry in client.scan() if entry.lease]:
             if world.now_s() > until_s:
