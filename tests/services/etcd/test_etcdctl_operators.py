@@ -100,9 +100,10 @@ def test_three_nodes(tmp_path: Path) -> None:
             assert leader_and_follower(peer, tool)[0] == follower
             session.run("endpoint health --cluster")
             session.member = leader
-            if peer is etcd:
-                time.sleep(ETCD_HEALTH_INTERVAL_S)
-            session.run("member remove {member}")
+            deadline_s = time.monotonic() + 4 * ETCD_HEALTH_INTERVAL_S
+            while "unhealthy cluster" in session.run("member remove {member}").stderr and peer is etcd:
+                assert time.monotonic() < deadline_s, "etcd never allowed the removal"
+                session.said.pop()
     compare(sessions)
 
 
