@@ -373,7 +373,8 @@ def test_what_nobody_handles_goes_to_the_exception_handler(build: BuildLoop) -> 
         task = asyncio.create_task(fail())
         await asyncio.sleep(0.003)
         assert task.done() and after == ["goes on"]
-        assert [type(context["exception"]) for context in told] == [ZeroDivisionError, KeyError]
+        # uvloop runs a timer that is already due before the ready callbacks, so the order varies on a busy machine.
+        assert sorted(type(context["exception"]).__name__ for context in told) == ["KeyError", "ZeroDivisionError"]
         del task
         gc.collect()
         assert type(told[2]["exception"]) is LookupError
