@@ -131,7 +131,9 @@ async def cancel_a_waiter(address: str) -> None:
         assert await client.lock("queue").acquire(timeout=LIMIT_S)
 
 
-def test_a_cancelled_waiter_leaves_the_line(address: str) -> None:
+def test_a_cancelled_waiter_leaves_the_line(address: str, request: pytest.FixtureRequest) -> None:
+    if "etcd-3.5" in request.node.name:
+        pytest.skip("etcd 3.5.1 can panic when a transaction is cancelled, and the other tests share that server")
     asyncio.run(cancel_a_waiter(address))
 
 
