@@ -65,7 +65,7 @@ class Alarm(quorate.Object):
         self.later(60, "again").call(Alarm.ring, self.key)
 
     def quiet(self) -> None:
-        self.later(name="again").nothing()
+        self.later(name="again").cancel()
         self.later().post("https://example.org/quiet", {"key": self.key}, {"x-room": "7"})
 
     def beep(self) -> None:

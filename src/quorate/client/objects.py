@@ -189,43 +189,43 @@ class AsyncObjects:
         return cast(R, self._decode(function, await self._ask("POST", path, {}, body)))
 
     async def get(
-        self, kind: type[O], key: str, *, consistency: Consistency = "strong", max_age: float | None = None
+        self, cls: type[O], key: str, *, consistency: Consistency = "strong", max_age: float | None = None
     ) -> O:
         """The object as it is, to look at.  Raises ObjectNotFound.
 
         With `max_age` it may be so many seconds old.  "session" has all that this client has written or seen, and
         "eventual" is what the asked node has.
         """
-        path = path_of(kind_of(kind).name, checked_key(kind, key))
+        path = path_of(kind_of(cls).name, checked_key(cls, key))
         answer = await self._read(path, consistency, max_age)
-        with _fits(f"{kind.__name__} {key}"):
-            return kind_of(kind).from_json(key, answer.body, int(answer.headers.get("etag", "0").strip('"')))
+        with _fits(f"{cls.__name__} {key}"):
+            return kind_of(cls).from_json(key, answer.body, int(answer.headers.get("etag", "0").strip('"')))
 
     async def pages(
-        self, kind: type[O], *, consistency: Consistency = "strong", max_age: float | None = None
+        self, cls: type[O], *, consistency: Consistency = "strong", max_age: float | None = None
     ) -> AsyncIterator[Sequence[O]]:
         """All objects of a class, by key, some at a time."""
-        described = kind_of(kind)
+        described = kind_of(cls)
         path: str | None = path_of(described.name)
         while path is not None:
             answer = await self._read(path, consistency, max_age)
             page = msgspec.json.decode(answer.body, type=_Page)
-            with _fits(f"an object of {kind.__name__}"):
+            with _fits(f"an object of {cls.__name__}"):
                 found = [described.from_json(each.key, each.state, each.revision) for each in page.objects]
             yield found
             path = page.next
 
     async def list(
-        self, kind: type[O], *, consistency: Consistency = "strong", max_age: float | None = None
+        self, cls: type[O], *, consistency: Consistency = "strong", max_age: float | None = None
     ) -> AsyncIterator[O]:
         """All objects of a class, by key: `async for order in shop.list(Order)`."""
-        async for page in self.pages(kind, consistency=consistency, max_age=max_age):
+        async for page in self.pages(cls, consistency=consistency, max_age=max_age):
             for each in page:
                 yield each
 
-    async def delete(self, kind: type[Object], key: str) -> None:
+    async def delete(self, cls: type[Object], key: str) -> None:
         """No effect where there is none."""
-        await self._ask("DELETE", path_of(kind_of(kind).name, checked_key(kind, key)), {}, b"")
+        await self._ask("DELETE", path_of(kind_of(cls).name, checked_key(cls, key)), {}, b"")
 
     async def _read(self, path: str, consistency: Consistency, max_age: float | None) -> Response:
         """All nodes share the reads that any of them can answer."""

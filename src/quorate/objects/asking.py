@@ -96,16 +96,16 @@ class Asked:
     what: Asking
 
 
-class Later:
-    """`self.later(...)`: what is to be done then."""
+class TaskBuilder:
+    """Schedules or cancels a task. Returned by `Object.later` and `Transaction.later`."""
 
-    def __init__(self, asked: list[Asked], after_s: float, name: str) -> None:
-        if not isinstance(after_s, int | float) or not 0 <= after_s < 1e10:
-            raise ValueError(f"later({after_s!r}): must be so many seconds from now, 0 or more")
+    def __init__(self, asked: list[Asked], delay: float, name: str) -> None:
+        if not isinstance(delay, int | float) or not 0 <= delay < 1e10:
+            raise ValueError(f"later({delay!r}): must be so many seconds from now, 0 or more")
         if not isinstance(name, str):
             raise TypeError(f"later(name={name!r}): a name is text")
         self._asked = asked
-        self._after_s = after_s
+        self._delay_s = delay
         self._name = name
 
     def call(self, method: Callable[Concatenate[O, P], Any], key: str, /, *args: P.args, **kwargs: P.kwargs) -> None:
@@ -135,10 +135,10 @@ class Later:
             tuple((str(name), str(value)) for name, value in (headers or {}).items()),
         )
 
-    def nothing(self) -> None:
-        """Take back what was asked for under the name."""
+    def cancel(self) -> None:
+        """Cancel the pending task that has this name, if there is one."""
         if not self._name:
-            raise ValueError("nothing() takes back what has a name: later(name=...)")
+            raise ValueError("cancel() needs the name of a task: later(name=...).cancel()")
         self._ask("", b"")
 
     def _ask(self, url: str, body: bytes, headers: tuple[tuple[str, str], ...] = ()) -> None:
@@ -148,4 +148,4 @@ class Later:
             )
         for text in (url, self._name, *(part for header in headers for part in header)):
             text.encode()  # raises ValueError, where the author sees it
-        self._asked.append(Asked(self._after_s, Asking(0, url, body, headers, self._name, is_timer=self._after_s > 0)))
+        self._asked.append(Asked(self._delay_s, Asking(0, url, body, headers, self._name, is_timer=self._delay_s > 0)))

@@ -8,7 +8,7 @@ import sys
 from types import FunctionType
 from typing import Any, ClassVar, Final, dataclass_transform
 
-from quorate.objects.asking import Asked, Later
+from quorate.objects.asking import Asked, TaskBuilder
 
 OWNER: Final = "_quorate_owner"
 """Attribute of each method: the class of which it is taken, as `Stock` of `Stock.take`."""
@@ -132,13 +132,13 @@ class Object:
             raise RevisionNotAssigned
         return revision
 
-    def later(self, after_s: float = 0.0, name: str = "") -> Later:
+    def later(self, delay: float = 0.0, name: str = "") -> TaskBuilder:
         """Ask for something at a time to come: `self.later(60).call(Stock.add, "apples", 3)`.
 
         It is written down together with what the method changes, or not at all, and is carried out at least once.
         A `name` takes the place of what this object asked for under the same name and is still to come.
         """
-        return Later(self._asked, after_s, name)
+        return TaskBuilder(self._asked, delay, name)
 
     @classmethod
     def upgrade(cls, state: dict[str, Any], version: int) -> None:

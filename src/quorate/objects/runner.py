@@ -291,7 +291,9 @@ class Runner:
         transaction = Transaction(partial(self._read, run.work, known), self._new_key, pending)
         try:
             answer = function.answer(await function.run(transaction, *args, **kwargs))
-            done = RunDone(run.work, answer, None, transaction.writes(), self._dated(transaction.asked()))
+            done = RunDone(
+                run.work, answer, None, transaction.collect_writes(), self._dated(transaction.collect_tasks())
+            )
         except GeneratorExit:
             raise  # the coroutine is being garbage collected, so there is no event loop to respond on
         except BaseException as error:  # as above
@@ -302,7 +304,7 @@ class Runner:
             done = RunDone(run.work, problem=problem_of(error, run.transaction))
         if pending.was_read:
             done = RunDone(run.work, needs_revision=True)
-        unread = tuple([state.target for state in run.states if not transaction.has_seen(state.target)])
+        unread = tuple([state.target for state in run.states if not transaction.has_read(state.target)])
         self._tell(msgspec.structs.replace(done, unread=unread) if unread else done)
 
     async def _read(self, work: int, known: dict[ObjectName, State], target: ObjectName) -> State:

@@ -9,7 +9,7 @@ from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, cast
 import msgspec
 
 from quorate.errors import ObjectExists, ObjectNotFound
-from quorate.objects.asking import Asked, Later, checked_key
+from quorate.objects.asking import Asked, TaskBuilder, checked_key
 from quorate.objects.kinds import Kind, kind_of
 from quorate.objects.messages import ObjectName, State, Write
 from quorate.objects.object import Object, PendingRevision, asked_by
@@ -54,24 +54,24 @@ class Transaction:
         self._seen: dict[ObjectName, _Seen] = {}
         self._asked: list[Asked] = []
 
-    async def get(self, kind: type[O], key: str) -> O:
+    async def get(self, cls: type[O], key: str) -> O:
         """The object; every time the same one.  One that was never written has the defaults of its class.
 
         Raises ObjectNotFound where a field has none.
         """
-        seen = await self._look(kind, key)
+        seen = await self._look(cls, key)
         if seen.now is None:
             if not seen.kind.has_defaults:
-                raise ObjectNotFound(f"{kind.__name__} {key}")
+                raise ObjectNotFound(f"{cls.__name__} {key}")
             seen.now = seen.kind.blank(key)
             seen.blank = seen.kind.write(seen.now)
         return cast("O", seen.now)
 
-    async def create(self, kind: type[O], /, key: str = "", **fields: Any) -> O:
+    async def create(self, cls: type[O], /, key: str = "", **fields: Any) -> O:
         """A new object, by default with a key of its own that grows with time.  Raises ObjectExists."""
-        seen = await self._look(kind, key or self._new_key())
+        seen = await self._look(cls, key or self._new_key())
         if seen.is_there:
-            raise ObjectExists(f"{kind.__name__} {key}")
+            raise ObjectExists(f"{cls.__name__} {key}")
         seen.now, seen.is_there, seen.blank = seen.kind.create(seen.name.key, fields), True, None
         seen.unchanged = seen.written
         return cast("O", seen.now)
@@ -82,7 +82,7 @@ class Transaction:
         if seen is None:
             raise ValueError(f"{target!r} is not of this transaction: get() it first")
         self._asked += seen.asked()
-        # The store cancels the tasks that it has. These are not committed yet. The list is shared with each `Later`.
+        # The store cancels the tasks that it has. These are not committed yet. Each `TaskBuilder` shares the list.
         for one in self._asked:
             if one.what.owner(one.what.origin) == seen.name:
                 one.what = msgspec.structs.replace(one.what, url="", body=b"", headers=())
@@ -90,9 +90,9 @@ class Transaction:
         seen.now, seen.is_there, seen.was_deleted = None, False, True
         seen.unchanged = seen.written
 
-    def later(self, after_s: float = 0.0, name: str = "") -> Later:
+    def later(self, delay: float = 0.0, name: str = "") -> TaskBuilder:
         """As `Object.later`, but all transactions share their names: `name=f"remind-{customer}"`, say."""
-        return Later(self._asked, after_s, name)
+        return TaskBuilder(self._asked, delay, name)
 
     async def _look(self, kind: type[Object], key: str) -> _Seen:
         found = kind_of(kind)
@@ -103,7 +103,7 @@ class Transaction:
             self._seen.setdefault(name, _Seen(found, name, state, self._pending))
         return self._seen[name]
 
-    def writes(self) -> tuple[Write, ...]:
+    def collect_writes(self) -> tuple[Write, ...]:
         """Of all objects that are not as they were.  Raises Unfit where a state cannot be written."""
         writes = []
         for seen in self._seen.values():
@@ -114,10 +114,10 @@ class Transaction:
                 writes.append(Write(seen.name, data, seen.was_deleted))
         return tuple(writes)
 
-    def has_seen(self, name: ObjectName) -> bool:
+    def has_read(self, name: ObjectName) -> bool:
         return name in self._seen
 
-    def asked(self) -> list[Asked]:
+    def collect_tasks(self) -> list[Asked]:
         """What it and its objects ask for at a later time."""
         return self._asked + [asked for seen in self._seen.values() for asked in seen.asked()]
 

@@ -63,7 +63,7 @@ class Log(quorate.Object):
             after_s = 0 if step.action == "schedule" else 1e6
             self.later(after_s, step.task_name).call(Log.apply, self.key, Step(f"task-{step.id}", self.key, "write"))
         elif step.action == "cancel":
-            self.later(name=step.task_name).nothing()
+            self.later(name=step.task_name).cancel()
         seen = Seen(log, self.revision if step.reads_revision else None)
         if step.action == "fail":
             raise Failed(seen)

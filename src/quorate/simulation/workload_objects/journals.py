@@ -65,7 +65,7 @@ class Journal(Object):
         return self._write(START, id, read_revision)
 
     def cancel_timer(self, id: str, read_revision: bool) -> Receipt:
-        self.later(name="timer").nothing()
+        self.later(name="timer").cancel()
         return self._write(CANCEL, id, read_revision)
 
     def fire(self, id: str) -> None:
