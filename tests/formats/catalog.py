@@ -52,7 +52,7 @@ class Format:
     write: Callable[[int], bytes]
     """Returns the sample as a cluster with this format version writes it."""
     read: Callable[[bytes, int], object]
-    """Loads a sample of this format version and returns its content as plain values."""
+    """Loads a sample of this format version and returns its content as plain values with fixed labels."""
 
     def describe(self, data: bytes, version: int) -> str:
         return pformat(self.read(data, version), width=120, sort_dicts=False) + "\n"
@@ -147,8 +147,18 @@ def write_identity(version: int) -> bytes:
 
 def read_identity(data: bytes, version: int) -> object:
     found = identity.Identity.load(disk_with(identity.FILE_NAME, data))
-    names = "cluster cluster_id node incarnation protocol formation addresses voters recovered_from"
-    return {name: getattr(found, name) for name in names.split()}
+    assert found is not None
+    return {
+        "cluster": found.cluster,
+        "cluster_id": found.cluster_id,
+        "node": found.node,
+        "incarnation": found.incarnation,
+        "protocol": found.protocol,
+        "formation": found.formation,
+        "addresses": found.addresses,
+        "voters": found.voters,
+        "recovered_from": found.recovered_from,
+    }
 
 
 def write_unfinished_moves(version: int) -> bytes:
@@ -166,8 +176,33 @@ def read_unfinished_moves(data: bytes, version: int) -> object:
 # --- records inside the files ----------------------------------------------------------------
 
 
-def attributes(decode: Callable[[bytes], object], names: str) -> Callable[[bytes, int], object]:
-    return lambda data, version: {name: getattr(decode(data), name) for name in names.split()}
+def read_paxos_hard_state(data: bytes, version: int) -> object:
+    found = paxos.decode_hard_state(data)
+    return {"promised": found.promised, "chosen_position": found.chosen_position, "reaccepted": found.reaccepted}
+
+
+def read_zab_hard_state(data: bytes, version: int) -> object:
+    found = zab.decode_hard_state(data)
+    return {
+        "accepted_epoch": found.accepted_epoch,
+        "promised_to": found.promised_to,
+        "current_epoch": found.current_epoch,
+    }
+
+
+def read_configuration(data: bytes, version: int) -> object:
+    found = decode_configuration(data)
+    return {
+        "version": found.version,
+        "voters": found.voters,
+        "learners": found.learners,
+        "old_voters": found.old_voters,
+    }
+
+
+def read_snapshot_header(data: bytes, version: int) -> object:
+    found = decode_header(data)
+    return {"time_ms": found.time_ms, "configuration": found.configuration, "format": found.format}
 
 
 def read_entry(data: bytes, version: int) -> object:
@@ -232,22 +267,22 @@ FORMATS = {
     "raft_hard_state": Format(lambda _: raft.encode_hard_state(5, 2), lambda data, _: raft.decode_hard_state(data)),
     "paxos_hard_state": Format(
         lambda _: paxos.encode_hard_state(9, 4, {(5, 3): 9, (6, 3): 9}),
-        attributes(paxos.decode_hard_state, "promised chosen_position reaccepted"),
+        read_paxos_hard_state,
     ),
     "zab_hard_state": Format(
         lambda _: zab.encode_hard_state(zab.HardState(5, 2, 4)),
-        attributes(zab.decode_hard_state, "accepted_epoch promised_to current_epoch"),
+        read_zab_hard_state,
     ),
     "configuration": Format(
         lambda _: Configuration.make(4, {1: "a", 2: "b"}, {3: "c"}, {1: "a"}).encode(),
-        attributes(decode_configuration, "version voters learners old_voters"),
+        read_configuration,
     ),
     "log_entry": Format(
         lambda version: PayloadCodec().encode(Payload(NOW_MS, [Batch(1, 2, 3, [b"one", b"two"])], version)), read_entry
     ),
     "snapshot_header": Format(
         lambda version: msgspec.msgpack.encode(GroupSlice(NOW_MS, b"configuration", version)),
-        attributes(decode_header, "time_ms configuration format"),
+        read_snapshot_header,
     ),
     "object_state": Format(write_object_state, read_object_state),
     **{

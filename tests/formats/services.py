@@ -38,6 +38,7 @@ from quorate.services.objects.commands import (
     object_key,
 )
 from quorate.services.objects.store import Store as ObjectsStore
+from quorate.services.objects.store import Why
 from quorate.services.zookeeper import commands as zookeeper
 from quorate.services.zookeeper.protocol import AccessRule, Check, Create, Delete, Op, SetACL, SetData, pack_multi
 from quorate.services.zookeeper.store import Store as ZooKeeperStore
@@ -144,7 +145,7 @@ def etcd_commands(version: int) -> list[bytes]:
 
 def apply_etcd(store: EtcdStore, commands: Sequence[bytes]) -> object:
     results = apply_all(store, [*commands], NOW_MS)
-    return [(result.revision, result.body, result.error and result.error.name) for result in results]
+    return [(result.revision, result.body, result.error and result.error.message) for result in results]
 
 
 def describe_etcd(store: EtcdStore) -> object:
@@ -240,7 +241,8 @@ def objects_commands(version: int) -> list[bytes]:
 
 
 def apply_objects(store: ObjectsStore, commands: Sequence[bytes]) -> object:
-    return [r if isinstance(r, int) else (r.why.name, r.key) for r in store.apply(commands, NOW_MS)]
+    labels = {Why.ANSWERED: "duplicate", Why.CHANGED: "conflict"}
+    return [r if isinstance(r, int) else (labels[r.why], r.key) for r in store.apply(commands, NOW_MS)]
 
 
 def describe_objects(store: ObjectsStore) -> object:

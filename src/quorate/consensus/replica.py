@@ -28,7 +28,7 @@ from quorate.consensus.records import Entry, Record, Recovered
 NodeId: TypeAlias = int
 
 
-class Message(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
+class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Base of every protocol's messages.  They travel between nodes as msgpack arrays."""
 
     def payloads(self) -> Sequence[bytes]:

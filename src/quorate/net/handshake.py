@@ -102,17 +102,17 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     admin: str
     address: str
     """`host:port` where this node's peers reach it."""
-    formation: dict[int, str]
+    formation: dict[int, str] = msgspec.field(name="formation")
     """Every first member's incarnation, from one who took part in forming the cluster; else empty."""
     joining: bool = False
     """The node waits to be let into a cluster that exists: it does not help to form one."""
-    first_members: list[int] = []
+    first_members: list[int] = msgspec.field(default_factory=list, name="first_members")
     """While it helps to form one: who takes part, by its settings."""
     services: tuple[str, ...] = FIRST_SERVICES
     """What it serves: the same on every node of a cluster."""
     formats: tuple[int, int] = (FIRST, FIRST)
     """The oldest and the newest that it reads (`quorate.formats`)."""
-    renews: bool = False
+    renews: bool = msgspec.field(default=False, name="renews")
     """The connection takes the place of one that stands: the sender has been there all the time."""
     format: int = FIRST
     """The format that the sender writes."""
@@ -127,9 +127,9 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     incarnation: str
     admin: str
     address: str
-    formation: dict[int, str]
+    formation: dict[int, str] = msgspec.field(name="formation")
     joining: bool = False
-    first_members: list[int] = []
+    first_members: list[int] = msgspec.field(default_factory=list, name="first_members")
     formats: tuple[int, int] = (FIRST, FIRST)
     format: int = FIRST
 

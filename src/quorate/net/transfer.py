@@ -64,8 +64,8 @@ class Chunk(msgspec.Struct, frozen=True, tag="chunk", gc=False):
 class Taken(msgspec.Struct, frozen=True, tag="taken"):
     """The receiver has it whole, or what went wrong."""
 
-    problem: str | None
-    damaged: bool = False
+    problem: str | None = msgspec.field(name="problem")
+    damaged: bool = msgspec.field(default=False, name="damaged")
     """All of it came, and is damaged: as it was sent, or on its way."""
 
 

@@ -32,13 +32,13 @@ class Happening(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
     at_ms: int
     """Unix time by this node's clock.  No two of one node have the same."""
-    what: str
+    what: str = msgspec.field(name="what")
     service: str = ""
     node: NodeId = NOBODY
     generation: int = 0
-    former: NodeId = NOBODY
+    former: NodeId = msgspec.field(default=NOBODY, name="former")
     """Who led before."""
-    why: str = ""
+    why: str = msgspec.field(default="", name="why")
     """Of `led`: first, stops, lost, silent, yields, again.  Of `handed`: one of `metrics.HANDOVER_REASONS`."""
     took_ms: int = 0
     """So long nobody led, or something stood still."""

@@ -50,14 +50,14 @@ class Payload(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """By which stores apply it (`Store.common_format`).  As with the time, it never goes back for them."""
 
 
-class Forward(Message, frozen=True, array_like=True, tag=True, gc=False):
+class Forward(Message, frozen=True, array_like=True, tag="Forward", gc=False):
     """A follower asks the leader of `generation` to append a batch.  Never sent twice."""
 
     generation: int
     batch: Batch
 
 
-class ForwardRefused(Message, frozen=True, array_like=True, tag=True, gc=False):
+class ForwardRefused(Message, frozen=True, array_like=True, tag="ForwardRefused", gc=False):
     """The batch `sequence` of `boot` was not appended.  `disk_full` tells why: else this is no leader any more."""
 
     boot: int
@@ -65,31 +65,31 @@ class ForwardRefused(Message, frozen=True, array_like=True, tag=True, gc=False):
     disk_full: bool
 
 
-class Note(Message, frozen=True, array_like=True, tag=True, gc=False):
+class Note(Message, frozen=True, array_like=True, tag="Note", gc=False):
     """From one service's door to the same service's door on another node."""
 
     content: bytes
 
 
-class Room(Message, frozen=True, array_like=True, tag=True, gc=False):
+class Room(Message, frozen=True, array_like=True, tag="Room", gc=False):
     """Whether the sender's disk is full: a leader takes no write that no quorum has room for."""
 
     full: bool
 
 
-class Hold(Message, frozen=True, array_like=True, tag=True, gc=False):
+class Hold(Message, frozen=True, array_like=True, tag="Hold", gc=False):
     """From a leader that hands over: forward nothing more in this generation, and say when all of it is answered."""
 
     generation: int
 
 
-class Held(Message, frozen=True, array_like=True, tag=True, gc=False):
+class Held(Message, frozen=True, array_like=True, tag="Held", gc=False):
     """Answer to `Hold`: nothing that the sender forwarded in this generation is under way any more."""
 
     generation: int
 
 
-class HoldEnded(Message, frozen=True, array_like=True, tag=True, gc=False):
+class HoldEnded(Message, frozen=True, array_like=True, tag="HoldEnded", gc=False):
     """The leader of this generation leads on: forward again."""
 
     generation: int
@@ -113,7 +113,7 @@ class Checksum(msgspec.Struct, frozen=True, array_like=True, gc=False):
     value: int
 
 
-class Positions(Message, frozen=True, array_like=True, tag=True, gc=False):
+class Positions(Message, frozen=True, array_like=True, tag="Positions", gc=False):
     """How far the sender is with each of its groups: others judge by it who has caught up, and who holds other data."""
 
     applied: dict[int, int]
@@ -127,17 +127,17 @@ class Positions(Message, frozen=True, array_like=True, tag=True, gc=False):
     """The format that the sender writes. The other members adopt it."""
 
 
-class Met(Message, frozen=True, array_like=True, tag=True, gc=False):
+class Met(Message, frozen=True, array_like=True, tag="Met", gc=False):
     """While a cluster forms: which first members the sender has met, with their incarnations, written down."""
 
     met: dict[int, str]
 
 
-class Stopping(Message, frozen=True, array_like=True, tag=True, gc=False):
+class Stopping(Message, frozen=True, array_like=True, tag="Stopping", gc=False):
     """The sender stops in order: it takes no leadership any more."""
 
 
-class Look(Message, frozen=True, array_like=True, tag=True, gc=False):
+class Look(Message, frozen=True, array_like=True, tag="Look", gc=False):
     """Somebody looks at the sender's console: how are you?"""
 
     after_ms: int
@@ -145,7 +145,7 @@ class Look(Message, frozen=True, array_like=True, tag=True, gc=False):
     wants_samples: bool
 
 
-class Report(Message, frozen=True, array_like=True, tag=True, gc=False):
+class Report(Message, frozen=True, array_like=True, tag="Report", gc=False):
     """Answer to `Look`."""
 
     status: bytes
@@ -155,7 +155,7 @@ class Report(Message, frozen=True, array_like=True, tag=True, gc=False):
     """JSON, or nothing."""
 
 
-class Yield(Message, frozen=True, array_like=True, tag=True, gc=False):
+class Yield(Message, frozen=True, array_like=True, tag="Yield", gc=False):
     """To a group's leader: an operator wants `to` to lead."""
 
     to: int

@@ -28,7 +28,7 @@ class Shape(msgspec.Struct, frozen=True):
     version: int
     fields: dict[str, str]
     """Name -> type; also of what is in them, as `Stay.nights`."""
-    with_default: tuple[str, ...] = ()
+    with_default: tuple[str, ...] = msgspec.field(default=(), name="with_default")
     has_upgrade: bool = False
 
 

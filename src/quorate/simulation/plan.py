@@ -34,7 +34,7 @@ class Injection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Name in `quorate.simulation.faults.FAULTS`."""
     at_s: float
     """True time at which it begins."""
-    for_s: float
+    for_s: float = msgspec.field(name="for_s")
     """How long it lasts; 0 for what has no duration."""
     target: str = ""
     """Whom it is meant for: "0" or "0,2" for nodes, "leader", "follower", "client-3", "all"; as the fault says."""

@@ -94,8 +94,8 @@ class _Content(msgspec.Struct, frozen=True):
     cluster_id: str
     node: int
     incarnation: str
-    formation: dict[int, str] = {}
-    met: dict[int, str] = {}
+    formation: dict[int, str] = msgspec.field(default_factory=dict, name="formation")
+    met: dict[int, str] = msgspec.field(default_factory=dict, name="met")
     addresses: dict[int, str] = {}
     voters: list[int] = []
     recovered_from: str = ""

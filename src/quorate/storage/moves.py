@@ -37,11 +37,11 @@ class Moves(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Paths are relative to the data folder.  Each pair is (source, target), both of them files."""
 
     purpose: Purpose
-    folder: str
+    folder: str = msgspec.field(name="folder")
     """Where the old files go, with the reason in WHY.txt."""
-    why: str
-    away: tuple[tuple[str, str], ...]
-    into: tuple[tuple[str, str], ...] = ()
+    why: str = msgspec.field(name="why")
+    away: tuple[tuple[str, str], ...] = msgspec.field(name="away")
+    into: tuple[tuple[str, str], ...] = msgspec.field(default=(), name="into")
     """New files for the places of the old ones: moved only once the names of `away` are durable."""
 
 

@@ -22,13 +22,13 @@ class TransactionId(msgspec.Struct, frozen=True, array_like=True, order=True):
     """generation << 32 | counter, where each life of the coordinator is a generation."""
 
 
-class Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Message(msgspec.Struct, frozen=True, array_like=True):
     """Base of all messages.  They travel as msgpack arrays."""
 
     transaction: TransactionId
 
 
-class Prepare(Message, frozen=True, array_like=True, tag=True):
+class Prepare(Message, frozen=True, array_like=True, tag="Prepare"):
     """Coordinator to participant, phase one: lock what the operation needs, and promise to be able to do it."""
 
     participants: tuple[Address, ...]
@@ -38,7 +38,7 @@ class Prepare(Message, frozen=True, array_like=True, tag=True):
     operation: bytes
 
 
-class Vote(Message, frozen=True, array_like=True, tag=True):
+class Vote(Message, frozen=True, array_like=True, tag="Vote"):
     """Participant to coordinator.  A yes is a promise that outlives crashes; a no comes with its reason."""
 
     yes: bool
@@ -47,21 +47,21 @@ class Vote(Message, frozen=True, array_like=True, tag=True):
     reason: str = ""
 
 
-class Decision(Message, frozen=True, array_like=True, tag=True):
+class Decision(Message, frozen=True, array_like=True, tag="Decision"):
     """Coordinator to participants, phase two.  Also the answer to `Inquiry`, from the coordinator or a peer."""
 
     committed: bool
 
 
-class Acknowledgement(Message, frozen=True, array_like=True, tag=True):
+class Acknowledgement(Message, frozen=True, array_like=True, tag="Acknowledgement"):
     """Participant to coordinator: a commit is durable here, and will not be asked about again."""
 
 
-class Inquiry(Message, frozen=True, array_like=True, tag=True):
+class Inquiry(Message, frozen=True, array_like=True, tag="Inquiry"):
     """A participant in doubt to the coordinator and its peers.  Whoever does not know either is silent."""
 
 
-class Outcome(Message, frozen=True, array_like=True, tag=True):
+class Outcome(Message, frozen=True, array_like=True, tag="Outcome"):
     """Coordinator to client: how it ended."""
 
     committed: bool

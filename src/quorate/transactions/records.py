@@ -14,32 +14,32 @@ import msgspec
 from quorate.transactions.messages import Address, TransactionId
 
 
-class Record(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Record(msgspec.Struct, frozen=True, array_like=True):
     """Base of all records."""
 
     generation: int
 
 
-class Opened(Record, frozen=True, array_like=True, tag=True):
+class Opened(Record, frozen=True, array_like=True, tag="Opened"):
     """A life begins, in the knowledge of exactly `follows` records: void where there are more by now."""
 
     follows: int
 
 
-class Committed(Record, frozen=True, array_like=True, tag=True):
+class Committed(Record, frozen=True, array_like=True, tag="Committed"):
     """Of a coordinator: the decision.  There is no record of the other one (presumed abort)."""
 
     number: int
     participants: tuple[Address, ...]
 
 
-class Forgotten(Record, frozen=True, array_like=True, tag=True):
+class Forgotten(Record, frozen=True, array_like=True, tag="Forgotten"):
     """Of a coordinator: all participants have acknowledged the commit, nobody will ask again."""
 
     number: int
 
 
-class Prepared(Record, frozen=True, array_like=True, tag=True):
+class Prepared(Record, frozen=True, array_like=True, tag="Prepared"):
     """Of a participant: all that its yes promises, and all that it needs to end the transaction after a crash."""
 
     transaction: TransactionId
@@ -51,7 +51,7 @@ class Prepared(Record, frozen=True, array_like=True, tag=True):
     result: bytes
 
 
-class Resolved(Record, frozen=True, array_like=True, tag=True):
+class Resolved(Record, frozen=True, array_like=True, tag="Resolved"):
     """Of a participant: how a transaction ended; with `committed` its writes take effect here.
 
     An abort may come without a `Prepared` before it: the participant will never vote yes on it.

@@ -10,20 +10,20 @@ import msgspec
 from quorate.transactions.resource import Plan, Unacceptable
 
 
-class Read(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Read(msgspec.Struct, frozen=True, array_like=True, tag="Read"):
     """Returns the value of `key`; one that does not exist is None."""
 
     key: str
 
 
-class Create(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Create(msgspec.Struct, frozen=True, array_like=True, tag="Create"):
     """Unacceptable where `key` exists."""
 
     key: str
     value: int
 
 
-class Add(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Add(msgspec.Struct, frozen=True, array_like=True, tag="Add"):
     """Unacceptable where `key` does not exist, or would fall below `at_least`."""
 
     key: str
@@ -31,7 +31,7 @@ class Add(msgspec.Struct, frozen=True, array_like=True, tag=True):
     at_least: int = 0
 
 
-class Delete(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Delete(msgspec.Struct, frozen=True, array_like=True, tag="Delete"):
     """Unacceptable where `key` does not exist."""
 
     key: str

@@ -16,13 +16,13 @@ from quorate.consensus.sanity import MAX_NUMBER, is_sane_configuration
 from quorate.consensus.timing import MAX_ROUND_TRIP_MS
 
 
-class RaftMessage(Message, frozen=True, array_like=True, tag="raft.{}".format, gc=False):
+class RaftMessage(Message, frozen=True, array_like=True, gc=False):
     """Base of Raft's messages."""
 
     term: int
 
 
-class RequestVote(RaftMessage, frozen=True, array_like=True, gc=False):
+class RequestVote(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.RequestVote"):
     """Candidate to voters (thesis figure 3.1).
 
     With `pre_vote` the term is the one that the candidate *would* stand in; nobody's state
@@ -36,7 +36,7 @@ class RequestVote(RaftMessage, frozen=True, array_like=True, gc=False):
     transfer: bool = False
 
 
-class Vote(RaftMessage, frozen=True, array_like=True, gc=False):
+class Vote(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Vote"):
     """Answer to `RequestVote`.  A granted pre-vote echoes the term asked for; all else has the voter's own term."""
 
     granted: bool
@@ -46,7 +46,7 @@ class Vote(RaftMessage, frozen=True, array_like=True, gc=False):
         return True
 
 
-class Append(RaftMessage, frozen=True, array_like=True, gc=False):
+class Append(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Append"):
     """Leader to others: entries, heartbeat and probe in one (the thesis' AppendEntries).
 
     `entries` follow the entry at `previous_position`.  `round` is the leader's newest
@@ -64,7 +64,7 @@ class Append(RaftMessage, frozen=True, array_like=True, gc=False):
         return [entry.payload for entry in self.entries]
 
 
-class Appended(RaftMessage, frozen=True, array_like=True, gc=False):
+class Appended(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Appended"):
     """The sender's log agrees with the leader's, and is durable, through `match_position`."""
 
     round: int
@@ -74,7 +74,7 @@ class Appended(RaftMessage, frozen=True, array_like=True, gc=False):
         return True
 
 
-class AppendRejected(RaftMessage, frozen=True, array_like=True, gc=False):
+class AppendRejected(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.AppendRejected"):
     """The sender has no entry of the leader's at `rejected_position`.
 
     `hint_position` is the last place where the two logs can agree as far as the sender
@@ -91,7 +91,7 @@ class AppendRejected(RaftMessage, frozen=True, array_like=True, gc=False):
         return True
 
 
-class Commit(RaftMessage, frozen=True, array_like=True, gc=False):
+class Commit(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Commit"):
     """Everything through `commit_position` is committed; the leader knows that the receiver holds it."""
 
     commit_position: int
@@ -100,14 +100,14 @@ class Commit(RaftMessage, frozen=True, array_like=True, gc=False):
         return True
 
 
-class TimeoutNow(RaftMessage, frozen=True, array_like=True, gc=False):
+class TimeoutNow(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.TimeoutNow"):
     """The leader of this term hands over: the receiver, which holds its whole log, is to stand at once."""
 
     def asks_to_lead(self) -> bool:
         return True
 
 
-class BarrierRequest(RaftMessage, frozen=True, array_like=True, gc=False):
+class BarrierRequest(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.BarrierRequest"):
     """A read barrier asked of a follower, forwarded to its leader.
 
     Barrier ids begin anew when a process does, so `asker` (drawn at random when the
@@ -118,7 +118,7 @@ class BarrierRequest(RaftMessage, frozen=True, array_like=True, gc=False):
     barrier_id: int
 
 
-class BarrierAnswer(RaftMessage, frozen=True, array_like=True, gc=False):
+class BarrierAnswer(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.BarrierAnswer"):
     """Answer to `BarrierRequest`; position -1 says that the barrier failed."""
 
     asker: int

@@ -31,35 +31,35 @@ class Proposal(NamedTuple):
     value: bytes
 
 
-class PaxosMessage(Message, frozen=True, array_like=True, tag=True, gc=False):
+class PaxosMessage(Message, frozen=True, array_like=True, gc=False):
     """Base of the messages: all are about one ballot."""
 
     ballot: Ballot
 
 
-class Prepare(PaxosMessage, frozen=True, array_like=True, tag=True, gc=False):
+class Prepare(PaxosMessage, frozen=True, array_like=True, tag="Prepare", gc=False):
     """Phase 1a, proposer to acceptors: promise to accept nothing below this ballot, and tell what you accepted."""
 
 
-class Promise(PaxosMessage, frozen=True, array_like=True, tag=True, gc=False):
+class Promise(PaxosMessage, frozen=True, array_like=True, tag="Promise", gc=False):
     """Phase 1b, acceptor to proposer: promised; `accepted` is its highest-numbered accepted proposal, if any."""
 
     accepted: Proposal | None
 
 
-class Accept(PaxosMessage, frozen=True, array_like=True, tag=True, gc=False):
+class Accept(PaxosMessage, frozen=True, array_like=True, tag="Accept", gc=False):
     """Phase 2a, proposer to acceptors: accept this proposal."""
 
     value: bytes
 
 
-class Accepted(PaxosMessage, frozen=True, array_like=True, tag=True, gc=False):
+class Accepted(PaxosMessage, frozen=True, array_like=True, tag="Accepted", gc=False):
     """Phase 2b, acceptor to learners: it has accepted this proposal."""
 
     value: bytes
 
 
-class Rejected(PaxosMessage, frozen=True, array_like=True, tag=True, gc=False):
+class Rejected(PaxosMessage, frozen=True, array_like=True, tag="Rejected", gc=False):
     """Acceptor to proposer: nothing can come of this ballot here, because of a promise to a higher one."""
 
     promised: Ballot

@@ -19,7 +19,7 @@ from quorate.consensus.sanity import MAX_NUMBER, is_sane_configuration
 from quorate.consensus.timing import MAX_ROUND_TRIP_MS
 
 
-class ZabMessage(Message, frozen=True, array_like=True, tag="zab.{}".format, gc=False):
+class ZabMessage(Message, frozen=True, array_like=True, gc=False):
     """Base of ZAB's messages."""
 
     epoch: int
@@ -49,7 +49,7 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False, repr_omit_def
         return not self.aside, self.current_epoch, self.generation, self.position, self.node
 
 
-class Notification(ZabMessage, frozen=True, array_like=True, gc=False):
+class Notification(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Notification"):
     """A vote in an election's `round`.  `looking` is false where the sender follows its choice already."""
 
     round: int
@@ -60,14 +60,14 @@ class Notification(ZabMessage, frozen=True, array_like=True, gc=False):
         return True
 
 
-class Leading(ZabMessage, frozen=True, array_like=True, gc=False):
+class Leading(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Leading"):
     """Answer of an established leader to whoever looks for one."""
 
 
 # --- discovery (paper, phase 1) ----------------------------------------------------------
 
 
-class FollowerInfo(ZabMessage, frozen=True, array_like=True, gc=False):
+class FollowerInfo(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.FollowerInfo"):
     """CEPOCH: the sender wants to follow the receiver, and has accepted `epoch`, from `promised_to` (-1: nobody)."""
 
     promised_to: NodeId
@@ -76,13 +76,13 @@ class FollowerInfo(ZabMessage, frozen=True, array_like=True, gc=False):
         return True
 
 
-class NewEpoch(ZabMessage, frozen=True, array_like=True, gc=False):
+class NewEpoch(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.NewEpoch"):
     """NEWEPOCH: the sender wants to lead `epoch`, or does where it is `established`: its discovery is over."""
 
     established: bool
 
 
-class AckEpoch(ZabMessage, frozen=True, array_like=True, gc=False):
+class AckEpoch(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.AckEpoch"):
     """ACK-E: the sender accepts no earlier epoch any more; `current_epoch` and zxid say how good its history is."""
 
     current_epoch: int
@@ -108,11 +108,11 @@ class FromLeader(ZabMessage, frozen=True, array_like=True, gc=False):
     previous_generation: int
 
 
-class Truncate(FromLeader, frozen=True, array_like=True, gc=False):
+class Truncate(FromLeader, frozen=True, array_like=True, gc=False, tag="zab.Truncate"):
     """TRUNC: the history of the receiver goes beyond this entry and the leader's does not: forget the rest."""
 
 
-class Diff(FromLeader, frozen=True, array_like=True, gc=False):
+class Diff(FromLeader, frozen=True, array_like=True, gc=False, tag="zab.Diff"):
     """DIFF: a part of the initial history, the entries that were there before the leader's epoch."""
 
     entries: tuple[Entry, ...]
@@ -121,14 +121,14 @@ class Diff(FromLeader, frozen=True, array_like=True, gc=False):
         return [entry.payload for entry in self.entries]
 
 
-class NewLeader(FromLeader, frozen=True, array_like=True, gc=False):
+class NewLeader(FromLeader, frozen=True, array_like=True, gc=False, tag="zab.NewLeader"):
     """NEWLEADER: with the opening entry of the epoch the initial history is complete; accept it as a whole."""
 
     entries: tuple[Entry, ...]
     """The opening entry."""
 
 
-class Propose(FromLeader, frozen=True, array_like=True, gc=False):
+class Propose(FromLeader, frozen=True, array_like=True, gc=False, tag="zab.Propose"):
     """PROPOSE: entries of the leader's epoch; and what is committed by now."""
 
     commit_position: int
@@ -138,20 +138,20 @@ class Propose(FromLeader, frozen=True, array_like=True, gc=False):
         return [entry.payload for entry in self.entries]
 
 
-class Ping(FromLeader, frozen=True, array_like=True, gc=False):
+class Ping(FromLeader, frozen=True, array_like=True, gc=False, tag="zab.Ping"):
     """Heartbeat and probe: no entries.  `round_trip_ms` is what the leader measured (see `timing`)."""
 
     commit_position: int
     round_trip_ms: int = 0
 
 
-class UpToDate(ZabMessage, frozen=True, array_like=True, gc=False):
+class UpToDate(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.UpToDate"):
     """UPTODATE (the paper's COMMIT after ACK-LD): the initial history is committed, and all through here."""
 
     commit_position: int
 
 
-class Commit(ZabMessage, frozen=True, array_like=True, gc=False):
+class Commit(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Commit"):
     """COMMIT: everything through `commit_position`; the leader knows that the receiver holds it."""
 
     commit_position: int
@@ -160,7 +160,7 @@ class Commit(ZabMessage, frozen=True, array_like=True, gc=False):
         return True
 
 
-class Ack(ZabMessage, frozen=True, array_like=True, gc=False):
+class Ack(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Ack"):
     """ACK: the sender's history agrees with the leader's, and is durable, through `position`."""
 
     round: int
@@ -170,11 +170,11 @@ class Ack(ZabMessage, frozen=True, array_like=True, gc=False):
         return True
 
 
-class AckLeader(Ack, frozen=True, array_like=True, gc=False):
+class AckLeader(Ack, frozen=True, array_like=True, gc=False, tag="zab.AckLeader"):
     """ACK-LD: the `Ack` of a server that accepted the initial history: the epoch is its current one, durably."""
 
 
-class OutOfSync(ZabMessage, frozen=True, array_like=True, gc=False):
+class OutOfSync(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.OutOfSync"):
     """The sender has no entry of the leader's at `rejected_position`.
 
     The two histories agree at `hint_position` at most, as far as the sender can tell, whose
@@ -193,18 +193,18 @@ class OutOfSync(ZabMessage, frozen=True, array_like=True, gc=False):
 # --- handing over, and read barriers -------------------------------------------------------
 
 
-class HandOver(ZabMessage, frozen=True, array_like=True, gc=False):
+class HandOver(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.HandOver"):
     """The leader of this epoch hands over: the receiver, which holds its whole history, is to lead the next."""
 
     def asks_to_lead(self) -> bool:
         return True
 
 
-class TakeOver(ZabMessage, frozen=True, array_like=True, gc=False):
+class TakeOver(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.TakeOver"):
     """The leader of this epoch handed over to the sender: follow it without an election."""
 
 
-class BarrierRequest(ZabMessage, frozen=True, array_like=True, gc=False):
+class BarrierRequest(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.BarrierRequest"):
     """A read barrier asked of a follower, forwarded to its leader.
 
     Barrier ids begin anew when a process does, so `asker` (drawn at random when the
@@ -215,7 +215,7 @@ class BarrierRequest(ZabMessage, frozen=True, array_like=True, gc=False):
     barrier_id: int
 
 
-class BarrierAnswer(ZabMessage, frozen=True, array_like=True, gc=False):
+class BarrierAnswer(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.BarrierAnswer"):
     """Answer to `BarrierRequest`; position -1 says that the barrier failed."""
 
     asker: int

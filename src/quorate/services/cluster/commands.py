@@ -38,11 +38,11 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     """(service, host:port where its clients reach it)"""
 
 
-class Command(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Command(msgspec.Struct, frozen=True, array_like=True):
     """Base of all commands."""
 
 
-class Form(Command, frozen=True):
+class Form(Command, frozen=True, tag="Form"):
     """The first members, all under the incarnations with which they met; version 1."""
 
     cluster_id: str
@@ -50,7 +50,7 @@ class Form(Command, frozen=True):
     groups: list[int]
 
 
-class Add(Command, frozen=True):
+class Add(Command, frozen=True, tag="Add"):
     """A new learner; with `replaces` it votes in that member's place as soon as it may."""
 
     expected: int
@@ -61,28 +61,28 @@ class Add(Command, frozen=True):
     """It is to vote as soon as it may, in nobody's place."""
 
 
-class Promote(Command, frozen=True):
+class Promote(Command, frozen=True, tag="Promote"):
     """A learner is to vote."""
 
     expected: int
     node: int
 
 
-class Remove(Command, frozen=True):
+class Remove(Command, frozen=True, tag="Remove"):
     """A member leaves.  What is under way for its sake ends: its promotion, and that it replaces another."""
 
     expected: int
     node: int
 
 
-class Swap(Command, frozen=True):
+class Swap(Command, frozen=True, tag="Swap"):
     """A learner is to vote, and the member that it replaces leaves, in one version."""
 
     expected: int
     node: int
 
 
-class Bind(Command, frozen=True):
+class Bind(Command, frozen=True, tag="Bind"):
     """A learner came for the first time, or with another folder."""
 
     node: int
@@ -94,7 +94,7 @@ class Bind(Command, frozen=True):
     first time, and then only one of the two new folders is there.  None, for any, in logs of wire version 3."""
 
 
-class Refill(Command, frozen=True):
+class Refill(Command, frozen=True, tag="Refill"):
     """A voter came back with another folder: it is a learner until it has everything again."""
 
     node: int
@@ -105,7 +105,7 @@ class Refill(Command, frozen=True):
     """As in `Bind`."""
 
 
-class Moved(Command, frozen=True):
+class Moved(Command, frozen=True, tag="Moved"):
     """A member says where it is today, and what it is called.  The version stays."""
 
     node: int
@@ -116,14 +116,14 @@ class Moved(Command, frozen=True):
     clients: tuple[tuple[str, str], ...] = ()
 
 
-class Reached(Command, frozen=True):
+class Reached(Command, frozen=True, tag="Reached"):
     """The configuration of that version is settled in that group."""
 
     group: int
     version: int
 
 
-class Recover(Command, frozen=True):
+class Recover(Command, frozen=True, tag="Recover"):
     """The quorum is gone for good: this member alone goes on, under a new cluster id."""
 
     cluster_id: str

@@ -1,0 +1,623 @@
+"""One sample of every struct that is sent to a peer or a worker process, or written to a file.
+
+Fields are passed by keyword and have distinct values, so swapping two fields of the same type changes the bytes.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from quorate.consensus import membership
+from quorate.consensus import records as consensus_records
+from quorate.consensus.paxos import messages as paxos_messages
+from quorate.consensus.raft import messages as raft_messages
+from quorate.consensus.single_decree import messages as single_decree_messages
+from quorate.consensus.zab import messages as zab_messages
+from quorate.net import handshake, secret, transfer
+from quorate.node import chronicle, snapshot_header, wire
+from quorate.objects import kinds as objects_kinds
+from quorate.objects import messages as objects_messages
+from quorate.objects import offer as objects_offer
+from quorate.services.cluster import commands as cluster_commands
+from quorate.services.cluster import store as cluster_store
+from quorate.services.etcd import snapshot as etcd_snapshot
+from quorate.services.etcd import versions as etcd_versions
+from quorate.services.etcd.auth import accounts as auth_accounts
+from quorate.services.etcd.auth import records as auth_records
+from quorate.services.objects import commands as objects_commands
+from quorate.services.objects import notes as objects_notes
+from quorate.services.objects import snapshot as objects_snapshot
+from quorate.services.zookeeper import session as zookeeper_session
+from quorate.services.zookeeper import snapshot as zookeeper_snapshot
+from quorate.simulation import plan, trace
+from quorate.statemachine import store as statemachine_store
+from quorate.storage import backup, identity, moves
+from quorate.transactions import messages as transactions_messages
+from quorate.transactions import records as transactions_records
+from quorate.transactions import table as transactions_table
+
+SAMPLES: tuple[msgspec.Struct, ...] = (
+    membership.Configuration(version=1, voters={2: "s3"}, learners={4: "s5"}, old_voters={6: "s7"}),
+    paxos_messages.AcceptedValue(entry=consensus_records.Entry(position=1, generation=2, payload=b"b3"), ballot=4),
+    paxos_messages.PreVote(ballot=1, commit_position=2),
+    paxos_messages.PreVoted(ballot=1, granted=True),
+    paxos_messages.Prepare(ballot=1, first_position=2, transfer=True),
+    paxos_messages.Promise(
+        ballot=1,
+        commit_position=2,
+        first_position=3,
+        last_position=4,
+        complete=True,
+        accepted=(
+            paxos_messages.AcceptedValue(
+                entry=consensus_records.Entry(position=5, generation=6, payload=b"b7"), ballot=8
+            ),
+        ),
+    ),
+    paxos_messages.Rejected(ballot=1, rejected_ballot=2),
+    paxos_messages.Accept(
+        ballot=1,
+        sent_position=2,
+        commit_position=3,
+        round=4,
+        entries=(consensus_records.Entry(position=5, generation=6, payload=b"b7"),),
+        round_trip_ms=8,
+    ),
+    paxos_messages.Accepted(ballot=1, round=2, first_position=3, last_position=4),
+    paxos_messages.Missing(ballot=1, round=2, first_position=3),
+    paxos_messages.Chosen(ballot=1, commit_position=2),
+    paxos_messages.TimeoutNow(ballot=1),
+    paxos_messages.BarrierRequest(ballot=1, asker=2, barrier_id=3),
+    paxos_messages.BarrierAnswer(ballot=1, asker=2, barrier_id=3, position=4),
+    raft_messages.RequestVote(term=1, last_position=2, last_term=3, pre_vote=True, transfer=False),
+    raft_messages.Vote(term=1, granted=True, pre_vote=False),
+    raft_messages.Append(
+        term=1,
+        previous_position=2,
+        previous_term=3,
+        commit_position=4,
+        round=5,
+        entries=(consensus_records.Entry(position=6, generation=7, payload=b"b8"),),
+        round_trip_ms=9,
+    ),
+    raft_messages.Appended(term=1, round=2, match_position=3),
+    raft_messages.AppendRejected(term=1, round=2, rejected_position=3, hint_position=4, hint_term=5),
+    raft_messages.Commit(term=1, commit_position=2),
+    raft_messages.TimeoutNow(term=1),
+    raft_messages.BarrierRequest(term=1, asker=2, barrier_id=3),
+    raft_messages.BarrierAnswer(term=1, asker=2, barrier_id=3, position=4),
+    consensus_records.Entry(position=1, generation=2, payload=b"b3"),
+    single_decree_messages.Prepare(ballot=single_decree_messages.Ballot(round=1, node=2)),
+    single_decree_messages.Promise(
+        ballot=single_decree_messages.Ballot(round=1, node=2),
+        accepted=single_decree_messages.Proposal(ballot=single_decree_messages.Ballot(round=3, node=4), value=b"b5"),
+    ),
+    single_decree_messages.Accept(ballot=single_decree_messages.Ballot(round=1, node=2), value=b"b3"),
+    single_decree_messages.Accepted(ballot=single_decree_messages.Ballot(round=1, node=2), value=b"b3"),
+    single_decree_messages.Rejected(
+        ballot=single_decree_messages.Ballot(round=1, node=2), promised=single_decree_messages.Ballot(round=3, node=4)
+    ),
+    zab_messages.Vote(current_epoch=1, generation=2, position=3, node=4, aside=True),
+    zab_messages.Notification(
+        epoch=1,
+        round=2,
+        vote=zab_messages.Vote(current_epoch=3, generation=4, position=5, node=6, aside=True),
+        looking=False,
+    ),
+    zab_messages.Leading(epoch=1),
+    zab_messages.FollowerInfo(epoch=1, promised_to=2),
+    zab_messages.NewEpoch(epoch=1, established=True),
+    zab_messages.AckEpoch(epoch=1, current_epoch=2, generation=3, position=4),
+    zab_messages.Truncate(epoch=1, round=2, previous_position=3, previous_generation=4),
+    zab_messages.Diff(
+        epoch=1,
+        round=2,
+        previous_position=3,
+        previous_generation=4,
+        entries=(consensus_records.Entry(position=5, generation=6, payload=b"b7"),),
+    ),
+    zab_messages.NewLeader(
+        epoch=1,
+        round=2,
+        previous_position=3,
+        previous_generation=4,
+        entries=(consensus_records.Entry(position=5, generation=6, payload=b"b7"),),
+    ),
+    zab_messages.Propose(
+        epoch=1,
+        round=2,
+        previous_position=3,
+        previous_generation=4,
+        commit_position=5,
+        entries=(consensus_records.Entry(position=6, generation=7, payload=b"b8"),),
+    ),
+    zab_messages.Ping(epoch=1, round=2, previous_position=3, previous_generation=4, commit_position=5, round_trip_ms=6),
+    zab_messages.UpToDate(epoch=1, commit_position=2),
+    zab_messages.Commit(epoch=1, commit_position=2),
+    zab_messages.Ack(epoch=1, round=2, position=3),
+    zab_messages.AckLeader(epoch=1, round=2, position=3),
+    zab_messages.OutOfSync(epoch=1, round=2, rejected_position=3, hint_position=4, hint_generation=5),
+    zab_messages.HandOver(epoch=1),
+    zab_messages.TakeOver(epoch=1),
+    zab_messages.BarrierRequest(epoch=1, asker=2, barrier_id=3),
+    zab_messages.BarrierAnswer(epoch=1, asker=2, barrier_id=3, position=4),
+    handshake._Frame(type="s1"),
+    handshake._Preamble(wire_version=1, release="s2"),
+    handshake.Hello(
+        wire_version=1,
+        release="s2",
+        cluster="s3",
+        cluster_id="s4",
+        protocol="s5",
+        node=6,
+        incarnation="s7",
+        to_node=8,
+        purpose=handshake.Purpose.MESSAGES,
+        admin="s9",
+        address="s10",
+        formation={11: "s12"},
+        joining=True,
+        first_members=[13],
+        services=("s14",),
+        formats=(15, 16),
+        renews=False,
+        format=17,
+    ),
+    handshake.Welcome(
+        release="s1",
+        cluster_id="s2",
+        node=3,
+        incarnation="s4",
+        admin="s5",
+        address="s6",
+        formation={7: "s8"},
+        joining=True,
+        first_members=[9],
+        formats=(10, 11),
+        format=12,
+    ),
+    handshake.Unwelcome(reason="s1", code=handshake.RefusalCode.INCOMPATIBLE, cluster_id="s2"),
+    handshake.Portrait(
+        wire_version=1,
+        release="s2",
+        cluster="s3",
+        cluster_id="s4",
+        protocol="s5",
+        node=6,
+        incarnation="s7",
+        address="s8",
+        services=("s9",),
+    ),
+    secret.Opening(to_node=1, nonce=b"b2", proof=b"b3"),
+    secret.Challenge(nonce=b"b1", proof=b"b2"),
+    secret.Response(proof=b"b1", hello=b"b2"),
+    transfer.Offer(group=1, generation=2, position=3, position_generation=4, size_bytes=5, service="s6"),
+    transfer.Chunk(offset=1, data=b"b2"),
+    transfer.Taken(problem="s1", damaged=True),
+    snapshot_header.GroupSlice(time_ms=1, configuration=b"b2", format=3),
+    wire.Batch(origin=1, boot=2, sequence=3, commands=[b"b4"]),
+    wire.Payload(time_ms=1, batches=[wire.Batch(origin=2, boot=3, sequence=4, commands=[b"b5"])], format=6),
+    wire.Forward(generation=1, batch=wire.Batch(origin=2, boot=3, sequence=4, commands=[b"b5"])),
+    wire.ForwardRefused(boot=1, sequence=2, disk_full=True),
+    wire.Note(content=b"b1"),
+    wire.Room(full=True),
+    wire.Hold(generation=1),
+    wire.Held(generation=1),
+    wire.HoldEnded(generation=1),
+    wire.Question(position=1, part=b"b2", format=3),
+    wire.Checksum(position=1, part=2, value=3),
+    wire.Positions(
+        applied={1: 2},
+        questions={3: wire.Question(position=4, part=b"b5", format=6)},
+        checksums={7: wire.Checksum(position=8, part=9, value=10)},
+        members=11,
+        format=12,
+    ),
+    wire.Met(met={1: "s2"}),
+    wire.Stopping(),
+    wire.Look(after_ms=1, wants_samples=True),
+    wire.Report(
+        status=b"b1",
+        happenings=[
+            chronicle.Happening(at_ms=2, what="s3", service="s4", node=5, generation=6, former=7, why="s8", took_ms=9)
+        ],
+        samples=b"b10",
+    ),
+    wire.Yield(to=1),
+    chronicle.Sample(at_ms=1, requests={"s2": 3}, syncs=4, sync_s=5.5),
+    objects_kinds._Stored(version=1, fields=msgspec.Raw(bytes([2])), shared=[3]),
+    objects_messages.ObjectName(kind="s1", key="s2"),
+    objects_messages.Problem(code="s1", name="s2", message="s3", details=b"b4"),
+    objects_messages.Later(
+        at_ms=1,
+        url="s2",
+        body=b"b3",
+        headers=(("s4", "s5"),),
+        name="s6",
+        origin=objects_messages.ObjectName(kind="s7", key="s8"),
+        is_timer=True,
+    ),
+    objects_messages.Call(method="s1", arguments=b"b2", request="s3", task_name="s4"),
+    objects_messages.Calls(
+        work=1,
+        target=objects_messages.ObjectName(kind="s2", key="s3"),
+        revision=4,
+        state=b"b5",
+        calls=(objects_messages.Call(method="s6", arguments=b"b7", request="s8", task_name="s9"),),
+        cache_tag=10,
+    ),
+    objects_messages.Called(
+        answer=b"b1",
+        problem=objects_messages.Problem(code="s2", name="s3", message="s4", details=b"b5"),
+        has_changed=True,
+        later=(
+            objects_messages.Later(
+                at_ms=6,
+                url="s7",
+                body=b"b8",
+                headers=(("s9", "s10"),),
+                name="s11",
+                origin=objects_messages.ObjectName(kind="s12", key="s13"),
+                is_timer=False,
+            ),
+        ),
+    ),
+    objects_messages.CallsDone(
+        work=1,
+        results=(
+            objects_messages.Called(
+                answer=b"b2",
+                problem=objects_messages.Problem(code="s3", name="s4", message="s5", details=b"b6"),
+                has_changed=True,
+                later=(
+                    objects_messages.Later(
+                        at_ms=7,
+                        url="s8",
+                        body=b"b9",
+                        headers=(("s10", "s11"),),
+                        name="s12",
+                        origin=objects_messages.ObjectName(kind="s13", key="s14"),
+                        is_timer=False,
+                    ),
+                ),
+            ),
+        ),
+        state=b"b15",
+        needs_state=True,
+        problem=objects_messages.Problem(code="s16", name="s17", message="s18", details=b"b19"),
+        took_s=20.5,
+        cache_tag=21,
+    ),
+    objects_messages.Read(work=1, target=objects_messages.ObjectName(kind="s2", key="s3")),
+    objects_messages.State(work=1, target=objects_messages.ObjectName(kind="s2", key="s3"), revision=4, state=b"b5"),
+    objects_messages.Run(
+        work=1,
+        transaction="s2",
+        arguments=b"b3",
+        request="s4",
+        states=(
+            objects_messages.State(
+                work=5, target=objects_messages.ObjectName(kind="s6", key="s7"), revision=8, state=b"b9"
+            ),
+        ),
+    ),
+    objects_messages.Write(target=objects_messages.ObjectName(kind="s1", key="s2"), state=b"b3", was_deleted=True),
+    objects_messages.RunDone(
+        work=1,
+        answer=b"b2",
+        problem=objects_messages.Problem(code="s3", name="s4", message="s5", details=b"b6"),
+        writes=(
+            objects_messages.Write(
+                target=objects_messages.ObjectName(kind="s7", key="s8"), state=b"b9", was_deleted=True
+            ),
+        ),
+        later=(
+            objects_messages.Later(
+                at_ms=10,
+                url="s11",
+                body=b"b12",
+                headers=(("s13", "s14"),),
+                name="s15",
+                origin=objects_messages.ObjectName(kind="s16", key="s17"),
+                is_timer=False,
+            ),
+        ),
+        unread=(objects_messages.ObjectName(kind="s18", key="s19"),),
+        needs_revision=True,
+    ),
+    objects_messages.Stop(work=1),
+    objects_messages.Send(work=1, url="s2", body=b"b3", headers=(("s4", "s5"),)),
+    objects_messages.Sent(work=1, status=2),
+    objects_messages.Catalogue(
+        digest="s1", kinds=("s2",), transactions=("s3",), schema=b"b4", disabled=(("s5", "s6"),)
+    ),
+    objects_offer.Shape(name="s1", version=2, fields={"s3": "s4"}, with_default=("s5",), has_upgrade=True),
+    objects_offer.Offer(
+        digest="s1",
+        classes={
+            "s2": objects_offer.Shape(name="s3", version=4, fields={"s5": "s6"}, with_default=("s7",), has_upgrade=True)
+        },
+        transactions=("s8",),
+        example=("s9", "s10"),
+    ),
+    cluster_commands.Member(
+        node=1,
+        address="s2",
+        admin="s3",
+        incarnation="s4",
+        voter=True,
+        refilling=False,
+        replaces=5,
+        voting_since=6,
+        name="s7",
+        clients=(("s8", "s9"),),
+    ),
+    cluster_commands.Form(
+        cluster_id="s1",
+        members=[
+            cluster_commands.Member(
+                node=2,
+                address="s3",
+                admin="s4",
+                incarnation="s5",
+                voter=True,
+                refilling=False,
+                replaces=6,
+                voting_since=7,
+                name="s8",
+                clients=(("s9", "s10"),),
+            )
+        ],
+        groups=[11],
+    ),
+    cluster_commands.Add(expected=1, node=2, address="s3", replaces=4, votes=True),
+    cluster_commands.Promote(expected=1, node=2),
+    cluster_commands.Remove(expected=1, node=2),
+    cluster_commands.Swap(expected=1, node=2),
+    cluster_commands.Bind(node=1, incarnation="s2", address="s3", admin="s4", former="s5"),
+    cluster_commands.Refill(node=1, incarnation="s2", address="s3", admin="s4", former="s5"),
+    cluster_commands.Moved(node=1, incarnation="s2", address="s3", admin="s4", name="s5", clients=(("s6", "s7"),)),
+    cluster_commands.Reached(group=1, version=2),
+    cluster_commands.Recover(
+        cluster_id="s1",
+        member=cluster_commands.Member(
+            node=2,
+            address="s3",
+            admin="s4",
+            incarnation="s5",
+            voter=True,
+            refilling=False,
+            replaces=6,
+            voting_since=7,
+            name="s8",
+            clients=(("s9", "s10"),),
+        ),
+        groups=[11],
+        version=12,
+    ),
+    cluster_store._Content(
+        format=1,
+        cluster_id="s2",
+        version=3,
+        members=[
+            cluster_commands.Member(
+                node=4,
+                address="s5",
+                admin="s6",
+                incarnation="s7",
+                voter=True,
+                refilling=False,
+                replaces=8,
+                voting_since=9,
+                name="s10",
+                clients=(("s11", "s12"),),
+            )
+        ],
+        leaving=[
+            cluster_commands.Member(
+                node=13,
+                address="s14",
+                admin="s15",
+                incarnation="s16",
+                voter=True,
+                refilling=False,
+                replaces=17,
+                voting_since=18,
+                name="s19",
+                clients=(("s20", "s21"),),
+            )
+        ],
+        removed={"s22": 23},
+        reached={24: 25},
+    ),
+    auth_accounts.Switch(enabled=True, revision=1, enabled_revision=2),
+    auth_records.Permission(kind=1, key=b"b2", range_end=b"b3"),
+    auth_records.Role(name="s1", permissions=(auth_records.Permission(kind=2, key=b"b3", range_end=b"b4"),)),
+    auth_records.User(name="s1", has_password=True, password=b"b2", roles=("s3",)),
+    etcd_snapshot.Head(
+        format_version=1,
+        revision=2,
+        compacted_revision=3,
+        time_ms=4,
+        lease_generation=5,
+        size_bytes=6,
+        lease_count=7,
+        version_count=8,
+        swept_revision=9,
+        swept_kept=10,
+        switch=auth_accounts.Switch(enabled=True, revision=11, enabled_revision=12),
+        account_count=13,
+        alarms=((14, 15),),
+    ),
+    etcd_snapshot.Leases(leases=[(1, 2, 3)]),
+    etcd_snapshot.Versions(
+        versions=[etcd_versions.Version(key=b"b1", value=b"b2", create_revision=3, mod_revision=4, version=5, lease=6)]
+    ),
+    etcd_snapshot.Records(
+        users=[auth_records.User(name="s1", has_password=True, password=b"b2", roles=("s3",))],
+        roles=[
+            auth_records.Role(name="s4", permissions=(auth_records.Permission(kind=5, key=b"b6", range_end=b"b7"),))
+        ],
+    ),
+    etcd_versions.Version(key=b"b1", value=b"b2", create_revision=3, mod_revision=4, version=5, lease=6),
+    objects_commands.Told(
+        answer=b"b1", problem=objects_messages.Problem(code="s2", name="s3", message="s4", details=b"b5"), gist=6, run=7
+    ),
+    objects_commands.Task(
+        later=objects_messages.Later(
+            at_ms=1,
+            url="s2",
+            body=b"b3",
+            headers=(("s4", "s5"),),
+            name="s6",
+            origin=objects_messages.ObjectName(kind="s7", key="s8"),
+            is_timer=True,
+        ),
+        origin=b"b9",
+        attempts=10,
+    ),
+    objects_commands.Commit(
+        reads=((b"b1", 2),),
+        writes=((b"b3", b"b4"),),
+        answers=((b"b5", b"b6"),),
+        tasks=(
+            objects_commands.Task(
+                later=objects_messages.Later(
+                    at_ms=7,
+                    url="s8",
+                    body=b"b9",
+                    headers=(("s10", "s11"),),
+                    name="s12",
+                    origin=objects_messages.ObjectName(kind="s13", key="s14"),
+                    is_timer=True,
+                ),
+                origin=b"b15",
+                attempts=16,
+            ),
+        ),
+        done=("s17",),
+        deleted=(b"b18",),
+    ),
+    objects_commands.Postpone(task="s1", at_ms=2),
+    objects_commands.Sweep(expired_ms=1, time_ms=2),
+    objects_commands.EnableOutbound(),
+    objects_notes.Ask(
+        number=1,
+        target=objects_messages.ObjectName(kind="s2", key="s3"),
+        call=objects_messages.Call(method="s4", arguments=b"b5", request="s6", task_name="s7"),
+        left_ms=8,
+        attempt=9,
+        again=True,
+    ),
+    objects_notes.Answer(
+        number=1,
+        answer=b"b2",
+        problem=objects_messages.Problem(code="s3", name="s4", message="s5", details=b"b6"),
+        token=7,
+        attempt=8,
+    ),
+    objects_snapshot.Head(
+        format_version=1,
+        revision=2,
+        time_ms=3,
+        horizon_ms=4,
+        counts=(5,),
+        log_time_ms=6,
+        forgotten=((7, 8),),
+        opaque_bytes=9,
+        outbound_paused=True,
+    ),
+    objects_snapshot.Part(rows=[(b"b1", 2, b"b3")], table=4),
+    zookeeper_session.Session(session_id=1, timeout_ms=2, password=b"b3", owner=4, generation=5),
+    zookeeper_snapshot.Head(format_version=1, zxid=2, time_ms=3, node_count=4, session_count=5, container_count=6),
+    zookeeper_snapshot.Sessions(
+        sessions=[zookeeper_session.Session(session_id=1, timeout_ms=2, password=b"b3", owner=4, generation=5)]
+    ),
+    zookeeper_snapshot.Containers(paths=[b"b1"]),
+    zookeeper_snapshot.Nodes(names=[b"b1"], data_buffers=[b"b2"], stats=[b"b3"], acls=[4]),
+    zookeeper_snapshot.Families(
+        acl_table=[b"b1"],
+        families=[(b"b2", zookeeper_snapshot.Nodes(names=[b"b3"], data_buffers=[b"b4"], stats=[b"b5"], acls=[6]))],
+    ),
+    zookeeper_snapshot.Preimages(
+        acl_table=[b"b1"], nodes=zookeeper_snapshot.Nodes(names=[b"b2"], data_buffers=[b"b3"], stats=[b"b4"], acls=[5])
+    ),
+    plan.Injection(fault="s1", at_s=2.5, for_s=3.5, target="s4", amount=5.5),
+    plan.Plan(
+        seed=1,
+        protocol="s2",
+        service="s3",
+        nodes=4,
+        clients=5,
+        operations_per_s=6.5,
+        duration_s=7.5,
+        faults=("s8",),
+        injections=(plan.Injection(fault="s9", at_s=10.5, for_s=11.5, target="s12", amount=13.5),),
+        client_numbers=(14,),
+        max_operations=15,
+    ),
+    trace._Line(
+        number=1, time_s=2.5, place="s3", kind="s4", text="s5", lamport=6, vector={"s7": 8}, message=9, peer="s10"
+    ),
+    statemachine_store._Head(commands=1, now_ms=2, state_bytes=3, format=4),
+    backup.BackupHeader(
+        created_ms=1, quorate_version="s2", cluster="s3", cluster_id="s4", protocol="s5", members=b"b6"
+    ),
+    backup.BackupGroup(group=1, service="s2", position=3, generation=4, size_bytes=5),
+    backup._End(groups=1, snapshot_bytes=2, file_bytes=3),
+    identity._Content(
+        format=1,
+        cluster="s2",
+        cluster_id="s3",
+        node=4,
+        incarnation="s5",
+        formation={6: "s7"},
+        met={8: "s9"},
+        addresses={10: "s11"},
+        voters=[12],
+        recovered_from="s13",
+        protocol="s14",
+    ),
+    identity._Version(format=1),
+    moves.Moves(purpose=moves.Purpose.SET_ASIDE, folder="s1", why="s2", away=(("s3", "s4"),), into=(("s5", "s6"),)),
+    transactions_messages.TransactionId(coordinator="s1", number=2),
+    transactions_messages.Prepare(
+        transaction=transactions_messages.TransactionId(coordinator="s1", number=2),
+        participants=("s3",),
+        finished_below=4,
+        operation=b"b5",
+    ),
+    transactions_messages.Vote(
+        transaction=transactions_messages.TransactionId(coordinator="s1", number=2), yes=True, result=b"b3", reason="s4"
+    ),
+    transactions_messages.Decision(
+        transaction=transactions_messages.TransactionId(coordinator="s1", number=2), committed=True
+    ),
+    transactions_messages.Acknowledgement(transaction=transactions_messages.TransactionId(coordinator="s1", number=2)),
+    transactions_messages.Inquiry(transaction=transactions_messages.TransactionId(coordinator="s1", number=2)),
+    transactions_messages.Outcome(
+        transaction=transactions_messages.TransactionId(coordinator="s1", number=2),
+        committed=True,
+        results={"s3": b"b4"},
+        reason="s5",
+    ),
+    transactions_records.Opened(generation=1, follows=2),
+    transactions_records.Committed(generation=1, number=2, participants=("s3",)),
+    transactions_records.Forgotten(generation=1, number=2),
+    transactions_records.Prepared(
+        generation=1,
+        transaction=transactions_messages.TransactionId(coordinator="s2", number=3),
+        participants=("s4",),
+        finished_below=5,
+        reads=("s6",),
+        writes={"s7": b"b8"},
+        result=b"b9",
+    ),
+    transactions_records.Resolved(
+        generation=1, transaction=transactions_messages.TransactionId(coordinator="s2", number=3), committed=True
+    ),
+    transactions_table.Read(key="s1"),
+    transactions_table.Create(key="s1", value=2),
+    transactions_table.Add(key="s1", amount=2, at_least=3),
+    transactions_table.Delete(key="s1"),
+)

@@ -1,0 +1,73 @@
+"""Wire and disk formats must not depend on Python identifiers, so renaming a class or a field cannot change them."""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import pkgutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import quorate
+from quorate.services.objects.store import NotTaken
+from tests.formats.catalog import GOLDEN
+from tests.formats.structs import SAMPLES
+
+GOLDEN_STRUCTS = GOLDEN / "structs.txt"
+"""The MessagePack encoding of each sample as a bytes literal, one per line, sorted."""
+
+SIMULATOR_PACKAGE = "quorate.simulation."
+"""Its structs are exchanged within one process, except for those of plan and trace files, which have samples."""
+
+NEVER_SERIALIZED = frozenset({NotTaken})
+
+
+def structs_that_need_a_sample() -> Iterator[type[msgspec.Struct]]:
+    """Yield every tagged or array-like struct, except for abstract base classes."""
+    for module in pkgutil.walk_packages(quorate.__path__, "quorate."):
+        if module.name.endswith(".__main__") or module.name.startswith(SIMULATOR_PACKAGE):
+            continue
+        for value in vars(importlib.import_module(module.name)).values():
+            if type(value) is type(msgspec.Struct) and value.__module__ == module.name:
+                config = value.__struct_config__
+                if config.tag is not None or (config.array_like and not value.__subclasses__()):
+                    yield value
+
+
+def implicit_tags(source: str) -> list[str]:
+    """Return the names of the classes whose tag msgspec derives from the class name."""
+    names = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.ClassDef):
+            options = {keyword.arg: keyword.value for keyword in node.keywords}
+            tag = options.get("tag")
+            is_literal = isinstance(tag, ast.Constant) and tag.value is not True
+            if options.keys() & {"tag", "tag_field"} and not is_literal:
+                names.append(node.name)
+    return names
+
+
+def test_samples_encode_to_the_golden_bytes() -> None:
+    encoded = sorted(repr(msgspec.msgpack.encode(sample)) for sample in SAMPLES)
+    assert encoded == GOLDEN_STRUCTS.read_text().splitlines(), (
+        "a tag, a field order or a serialized field name changed. To rename a field, keep its serialized name with "
+        '`msgspec.field(name=...)`. Otherwise, see "Changing a format" in docs/upgrades.md'
+    )
+
+
+def test_every_serialized_struct_has_a_sample() -> None:
+    assert set(structs_that_need_a_sample()) - {type(sample) for sample in SAMPLES} == NEVER_SERIALIZED
+
+
+def test_no_tag_is_derived_from_a_class_name() -> None:
+    paths = sorted(Path(quorate.__path__[0]).rglob("*.py"))
+    found = [f"{path}: {name}" for path in paths for name in implicit_tags(path.read_text(encoding="utf-8"))]
+    assert not found, 'give each struct a literal tag, such as tag="Vote"'
+
+
+@pytest.mark.parametrize("option", ["tag=True", "tag=str.lower", 'tag="raft.{}".format', 'tag_field="kind"'])
+def test_implicit_tag_is_detected(option: str) -> None:
+    assert implicit_tags(f"class Vote(Struct, {option}): ...") == ["Vote"]
