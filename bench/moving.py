@@ -26,8 +26,8 @@ from quorate.services.etcd.database import buckets
 from quorate.services.etcd.store import Store
 from quorate.services.etcd.versions import Version
 from quorate.services.steps import finish
-from tests.client.conftest import etcd_35
 from tests.services.etcd.peer import Etcd, Peer, Quorate
+from tests.support.fixtures.client_servers import etcd_35
 
 VALUE_BYTES = 100
 MIB = 1 << 20

@@ -19,6 +19,11 @@ if "QUORATE_COMPILED" in os.environ and (found := use_compiled()) is not State.C
     pytest.exit(f"QUORATE_COMPILED is set, but nodes run {found.value}: quorate compile", returncode=1)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--update-traces", action="store_true", help="regenerate the golden consensus traces")
+    parser.addoption("--update-diagrams", action="store_true", help="regenerate the simulator's golden diagrams")
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Where real processes are asked for, import only files that have any: all take each worker some seconds."""
     if collection_path.suffix != ".py" or not config.getoption("markexpr").startswith("processes"):

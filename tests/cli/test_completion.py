@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
-PAGE = Path(__file__).parents[2] / "docs" / "cli.md"
+from tests.support.paths import DOCS
+
+PAGE = DOCS / "cli.md"
 LINES = {
     shell: line for line, shell in re.findall(r"^(.*_COMPLETE=(\w+)_source.*?) +# ", PAGE.read_text(), re.MULTILINE)
 }

@@ -32,8 +32,8 @@ from quorate.node.addresses import parse_address
 from quorate.node.config import NodeConfig, make_config, protections, refuse_exposed, settings_of
 from quorate.node.protection import is_loopback
 from tests.cli.fake_nodes import cluster, status_of
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 TLS = {"cert": "node-0.pem", "key": "node-0.key", "ca": "ca.pem", "client_ca": "ca.pem"}
 PRODUCTION: dict[str, Any] = {
     "cluster": "prod",

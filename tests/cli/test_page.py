@@ -9,8 +9,9 @@ from pathlib import Path
 
 import quorate
 from tests.cli.command import Terminal
+from tests.support.paths import DOCS
 
-PAGE = Path(__file__).parents[2] / "docs" / "cli.md"
+PAGE = DOCS / "cli.md"
 
 
 def test_the_sessions_on_the_page() -> None:

@@ -38,6 +38,7 @@ from tests.simulation.fake_runs import (
     run_raising,
     run_well,
 )
+from tests.support.paths import ROOT
 
 FAULTS = {"crash": "a node is killed", "delay": "packets take longer", POISON: "somebody drinks it"}
 
@@ -375,7 +376,7 @@ def test_ctrl_c_shows_how_far_it_came_and_leaves_no_process(tmp_path: Path) -> N
     with subprocess.Popen(
         [sys.executable, "-c", INTERRUPTED],
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True,
-        env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])},
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
     ) as process:  # fmt: skip
         assert process.stderr is not None
         while not (line := process.stderr.readline()).startswith("2/3 seeds, 120 simulated s"):

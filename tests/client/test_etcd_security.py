@@ -18,11 +18,11 @@ import quorate
 from quorate.client.etcd import EtcdClient, NotDone
 from quorate.client.messages import LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest
 from quorate.services.etcd.errors import EtcdError
-from tests.client.conftest import etcd_35
 from tests.net.grpc.test_tls import Certificates
 from tests.processes.cluster import Cluster, PortReservation
 from tests.services.etcd.peer import Etcd, Peer, Quorate, environment, require_etcd
 from tests.simulation.loops import BuildLoop, run
+from tests.support.fixtures.client_servers import etcd_35
 
 LIMIT_S = 30
 CLIENTS = ("etcd-3.4", "etcd-3.5")

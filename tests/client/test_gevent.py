@@ -5,16 +5,16 @@ from __future__ import annotations
 import subprocess
 import sys
 from importlib.util import find_spec
-from pathlib import Path
 
 import pytest
 
 import quorate
+from tests.support.paths import ROOT
 
 
 @pytest.mark.skipif(not (find_spec("gevent") and find_spec("django")), reason="needs gevent and django")
 def test_clients_work_beside_django_under_gevent(quorate_server: quorate.Server) -> None:
     command = [sys.executable, "-m", "tests.client.gevent_app", quorate_server.address]
-    result = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=90)
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=90)
     assert (result.returncode, result.stdout) == (0, "done\n"), result.stderr
     assert "Traceback" not in result.stderr

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
@@ -13,8 +12,9 @@ from quorate.consensus.replica import PeerLost, Propose
 from quorate.consensus.zab import messages as zab
 from tests.consensus.drawn import DrawnLab
 from tests.consensus.lab import InFlight
+from tests.support.paths import DOCS
 
-PAGES = Path(__file__).parents[2] / "docs" / "protocols"
+PAGES = DOCS / "protocols"
 WIDTH = 112
 
 

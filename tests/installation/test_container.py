@@ -12,8 +12,8 @@ import pytest
 import quorate
 from tests.installation.containers import build
 from tests.processes.cluster import PortReservation
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 SETTINGS = """
 cluster = "contained"
 node = 0

@@ -8,8 +8,7 @@ import sys
 from pathlib import Path
 
 from quorate.services.etcd import etcd_pb2
-
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
 
 APPLICATION = """
 from google.protobuf import descriptor_pool

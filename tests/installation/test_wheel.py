@@ -12,8 +12,8 @@ import pytest
 
 from quorate.compilation.finder import BUILT, State, state
 from tests.installation import first_write
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 WHAT_RUNS = """
 from quorate.compilation.finder import use_compiled
 print(use_compiled().name)

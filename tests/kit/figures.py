@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
-KIT = Path(__file__).parents[2] / "kit"
+from tests.support.paths import ROOT
+
+KIT = ROOT / "kit"
 
 
 def missing(page: str) -> set[str]:

@@ -14,8 +14,7 @@ from tests.marks import thorough
 from tests.mutants.apply import NotApplicable, mutate
 from tests.mutants.catalogue import ALL, MUTANTS
 from tests.mutants.mutant import Change, Mutant
-
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
 
 
 @cache

@@ -20,8 +20,9 @@ from quorate.node.wire import Look, Report
 from quorate.pages import POLICY, read_page
 from quorate.simulation.cluster import SERVICE_GROUP
 from tests.node.whole_nodes import WholeNodes
+from tests.support.paths import ROOT
 
-PAGES = Path(__file__).parents[2] / "src" / "quorate" / "pages"
+PAGES = ROOT / "src" / "quorate" / "pages"
 HEADERS = {"host": "127.0.0.1:4181", "content-type": "application/json"}
 
 

@@ -7,7 +7,6 @@ import re
 import subprocess
 import sys
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,8 +19,9 @@ from quorate.node.stalls import Stall
 from quorate.services.cluster.store import ClusterStore
 from quorate.services.zookeeper.store import Store
 from tests.node.status_documents import FORMING, group, member, status
+from tests.support.paths import DOCS
 
-OPERATIONS = Path(__file__).parents[2] / "docs" / "operations.md"
+OPERATIONS = DOCS / "operations.md"
 
 
 def counted() -> Metrics:

@@ -18,8 +18,9 @@ import pytest
 
 import quorate
 from quorate.objects.code import Code
+from tests.support.paths import DOCS
 
-PAGE = Path(__file__).parents[2] / "docs" / "objects.md"
+PAGE = DOCS / "objects.md"
 TEXT = PAGE.read_text(encoding="utf-8")
 CLASSES, FIRST_CALLS, MORE_CLASSES, CALLS, REMINDER, ACCOUNT, READS, NEWER, TEST = re.findall(
     r"```python\n(.*?)```", TEXT, re.DOTALL

@@ -38,6 +38,7 @@ from quorate.objects.messages import (
     ToWorker,
 )
 from quorate.objects.runner import World
+from tests.support.paths import ROOT
 
 GO_ON, HAS_RUNG = threading.Event(), threading.Event()
 REGISTRY: list[Alarm] = []
@@ -199,7 +200,7 @@ def play(scene: Callable[[Node], Awaitable[None]], code: Code) -> None:
 
 @pytest.fixture(scope="module")
 def shop() -> Code:
-    return load(Path(__file__).parents[2] / "examples/shop/shop.py")
+    return load(ROOT / "examples/shop/shop.py")
 
 
 def call(method: str, **arguments: Any) -> Call:

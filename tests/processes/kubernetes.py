@@ -19,8 +19,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from tests.processes.cluster import PortReservation, eventually
+from tests.support.paths import ROOT
 
-INSTALLED: Final = Path(__file__).parents[2] / ".venv" / "kubernetes" / "bin"
+INSTALLED: Final = ROOT / ".venv" / "kubernetes" / "bin"
 """Where scripts/install-kubernetes.sh puts the programs."""
 TIMEOUT_S: Final = 300.0
 LOG_TAIL_CHARACTERS: Final = 6000

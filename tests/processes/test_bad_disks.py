@@ -17,7 +17,7 @@ from kazoo.exceptions import ConnectionLoss, SystemZookeeperError
 from quorate.storage.log_blocks import BLOCK_HEADER_BYTES, Block
 from quorate.storage.log_segments import walk
 from tests.processes.cluster import SMALL_STORAGE, Cluster, Node, eventually, pause
-from tests.processes.conftest import MakeCluster
+from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 

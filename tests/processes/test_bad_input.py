@@ -19,7 +19,6 @@ from quorate.net.frames import FrameEncoder
 from quorate.net.handshake import WIRE_VERSION, Hello, Purpose, Unwelcome
 from quorate.node.addresses import Address
 from tests.processes.cluster import READY_S, Cluster, Node, eventually, pause, running
-from tests.processes.conftest import MakeCluster
 from tests.processes.raw_client import (
     RawClient,
     connect_body,
@@ -28,6 +27,7 @@ from tests.processes.raw_client import (
     get_data_body,
     request_body,
 )
+from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 

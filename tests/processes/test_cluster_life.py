@@ -13,8 +13,8 @@ import pytest
 from kazoo.exceptions import ConnectionLoss
 
 from tests.processes.cluster import SMALL_STORAGE, Cluster, eventually, pause, running
-from tests.processes.conftest import MakeCluster
 from tests.processes.raw_client import EPHEMERAL, RawClient, create_body, get_data_body
+from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 

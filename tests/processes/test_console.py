@@ -9,7 +9,6 @@ import shutil
 import signal
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -17,6 +16,7 @@ import pytest
 import quorate
 from tests.processes.up_command import UpCommand
 from tests.services.etcd.peer import require_etcd, running_etcdctl
+from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Locator, Page
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.processes
 CHROMIUM = shutil.which("chromium")
 playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
-WORDS = Path(__file__).parents[2] / "src" / "quorate" / "pages" / "console"
+WORDS = ROOT / "src" / "quorate" / "pages" / "console"
 NASTY = "<img src=x onerror=alert(1)>"
 
 

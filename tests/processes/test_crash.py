@@ -15,8 +15,8 @@ import time
 import pytest
 
 from tests.processes.cluster import SMALL_STORAGE, Cluster, pause
-from tests.processes.conftest import MakeCluster
 from tests.processes.writer import Writer, check_nothing_is_lost, written
+from tests.support.fixtures.process_cluster import MakeCluster
 
 CRASH_SECONDS = float(os.environ.get("QUORATE_CRASH_SECONDS", "6"))
 SEED = int(os.environ.get("QUORATE_CRASH_SEED", random.randrange(1 << 32)))

@@ -16,8 +16,9 @@ import pytest
 from tests.kit.figures import missing
 from tests.processes.cluster import READY_S, PortReservation, eventually, quorate, succeed
 from tests.processes.up_command import UpCommand, block_of_ports
+from tests.support.paths import DOCS
 
-PAGE = Path(__file__).parents[2] / "docs" / "deployment.md"
+PAGE = DOCS / "deployment.md"
 WITH_THIS_PROCESS = "exec 3<&0\n(read -u 3; kill -9 0) > /dev/null 2>&1 &\n"
 """Should the test be killed, no node outlives it."""
 STRANGERS = """\

@@ -30,10 +30,10 @@ from quorate.net.frames import FrameEncoder
 from quorate.storage.log_blocks import RECORDS_BLOCK, SEGMENT_HEADER_BYTES, BlockBuilder
 from tests.marks import thorough
 from tests.processes.cluster import SMALL_STORAGE, Cluster
-from tests.processes.conftest import MakeCluster
 from tests.processes.durability import Verdict, Writes, judge
 from tests.processes.revealed import KINDS
 from tests.processes.syscalls import strace
+from tests.support.fixtures.process_cluster import MakeCluster
 
 MARKER = re.compile(rb"marker-\d{6}")
 WRITES_A_CLIENT = 25

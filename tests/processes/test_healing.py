@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.processes.cluster import Cluster, Node, eventually, fail, pause, quorate, succeed
-from tests.processes.conftest import MakeCluster
 from tests.processes.writer import Writer, check_nothing_is_lost, read_tree, wait_for_writes, written
+from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 

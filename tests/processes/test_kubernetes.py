@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from tests.processes.cluster import Cluster, eventually
-from tests.processes.conftest import MakeCluster
 from tests.processes.kubernetes import TIMEOUT_S, ApiError, ApiServer, find_program
 from tests.services.etcd.json_client import answer
+from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.thorough, pytest.mark.timeout(1200)]
 

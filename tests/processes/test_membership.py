@@ -20,8 +20,8 @@ import pytest
 from quorate.net.frames import FrameEncoder
 from quorate.net.handshake import WIRE_VERSION, Portrait, RefusalCode, Unwelcome
 from tests.processes.cluster import READY_S, SMALL_STORAGE, Cluster, Node, eventually, fail, pause, succeed
-from tests.processes.conftest import MakeCluster
 from tests.processes.writer import Writer, check_nothing_is_lost, wait_for_writes, written
+from tests.support.fixtures.process_cluster import MakeCluster
 
 LONGER_SECONDS = float(os.environ.get("QUORATE_CRASH_SECONDS", "0"))
 SEED = int(os.environ.get("QUORATE_CRASH_SEED", random.randrange(1 << 32)))

@@ -17,7 +17,7 @@ import pytest
 import quorate
 from tests.processes import bank
 from tests.processes.cluster import READY_S, Cluster
-from tests.processes.conftest import MakeCluster
+from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 

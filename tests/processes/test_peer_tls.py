@@ -16,8 +16,8 @@ from quorate.net.frames import FrameEncoder
 from quorate.net.handshake import ANY_NODE, LocalIdentity, Purpose, greet
 from quorate.node.config import TlsConfig, render_config
 from tests.processes.cluster import Cluster, Node, eventually, running
-from tests.processes.conftest import MakeCluster
 from tests.processes.test_rolling_restart import Increments, restart, wait_for_increments
+from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 

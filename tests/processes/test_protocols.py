@@ -15,8 +15,8 @@ import pytest
 
 from tests.marks import thorough
 from tests.processes.cluster import SMALL_STORAGE, Cluster, Node, eventually, running, succeed
-from tests.processes.conftest import MakeCluster
 from tests.processes.writer import Writer, check_nothing_is_lost, wait_for_writes, written
+from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 

@@ -9,8 +9,8 @@ import pytest
 
 from tests.cli.fake_nodes import http, listener
 from tests.processes.cluster import eventually, quorate, succeed
-from tests.processes.conftest import MakeCluster
 from tests.processes.test_serve import ask
+from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.thorough]
 

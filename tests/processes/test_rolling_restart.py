@@ -11,7 +11,7 @@ import pytest
 from kazoo.exceptions import ConnectionLoss, KazooException
 
 from tests.processes.cluster import Cluster, Node, eventually, fail, running, succeed
-from tests.processes.conftest import MakeCluster
+from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 

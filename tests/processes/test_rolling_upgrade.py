@@ -20,7 +20,7 @@ import quorate
 from quorate.formats import NEWEST
 from quorate.node.process import EXIT_WRONG_CONFIGURATION
 from tests.processes.cluster import SMALL_STORAGE, Cluster, Node, eventually, running
-from tests.processes.conftest import MakeCluster
+from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 

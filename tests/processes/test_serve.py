@@ -23,10 +23,11 @@ import pytest
 import quorate
 from tests.processes.cluster import PortReservation, eventually
 from tests.processes.up_command import NODES, UpCommand, block_of_ports
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.processes
 
-SHOP = Path(__file__).parents[2] / "examples/shop/shop.py"
+SHOP = ROOT / "examples/shop/shop.py"
 
 
 @pytest.fixture

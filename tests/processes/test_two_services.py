@@ -16,8 +16,8 @@ import pytest
 
 from quorate.node.config import make_config
 from tests.processes.cluster import READY_S, Cluster, Node, eventually, fail, quorate, succeed
-from tests.processes.conftest import MakeCluster
 from tests.processes.up_command import UpCommand
+from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = [
     pytest.mark.processes,

@@ -11,6 +11,7 @@ import pytest
 
 from quorate.simulation.own import trial
 from quorate.simulation.shrink import Progress
+from tests.support.paths import DOCS
 
 pytest_plugins = ["pytester"]
 
@@ -94,7 +95,7 @@ def test_the_examples_of_the_documentation_run(pytester: pytest.Pytester, monkey
     monkeypatch.setattr(
         trial, "Progress", lambda failed, tries: Progress(failed, min(tries, 2))
     )  # shrinking takes long
-    page = (Path(__file__).parents[2] / "docs" / "simulation_own.md").read_text(encoding="utf-8")
+    page = (DOCS / "simulation_own.md").read_text(encoding="utf-8")
     for block in re.findall(r"```python\n(# test_\w+\.py\n.*?)```", page, re.DOTALL):
         Path(pytester.path, block.split()[1]).write_text(block, encoding="utf-8")
     result = pytester.runpytest_inprocess("-p", "no:cacheprovider", "--simulate-seed", "0")

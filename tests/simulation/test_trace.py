@@ -5,7 +5,6 @@ from __future__ import annotations
 import doctest
 import io
 import re
-from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -14,8 +13,9 @@ from hypothesis import strategies as st
 from quorate.clocks import Order
 from quorate.simulation.trace import Trace, TraceError, TraceEvent, is_noise, relevant
 from tests.simulation.random_traces import play, runs, steps
+from tests.support.paths import DOCS
 
-PAGE = Path(__file__).parents[2] / "docs" / "clocks.md"
+PAGE = DOCS / "clocks.md"
 
 
 def happens_before(events: list[TraceEvent]) -> set[tuple[int, int]]:

@@ -12,9 +12,10 @@ import pytest
 
 import quorate
 from quorate.simulation.own import Simulate
-from tests.statemachine.conftest import Peers
+from tests.support.fixtures.peer_addresses import Peers
+from tests.support.paths import DOCS
 
-PAGE = Path(__file__).parents[2] / "docs" / "own_state_machine.md"
+PAGE = DOCS / "own_state_machine.md"
 
 
 @pytest.fixture

@@ -23,9 +23,9 @@ from quorate.node.node import Node
 from quorate.node.snapshotting import DamagedData
 from quorate.services.interface import Freshness, Reading
 from quorate.statemachine.door import CallerDoor
-from tests.statemachine.conftest import Peers
 from tests.statemachine.shop import SoldOut, Stock
 from tests.statemachine.test_class import Account, Bank, Company
+from tests.support.fixtures.peer_addresses import Peers
 
 pytestmark = pytest.mark.processes  # for the sake of time, which is real here
 

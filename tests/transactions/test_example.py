@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from pathlib import Path
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "order_payment" / "order_payment.py"
+from tests.support.paths import ROOT
+
+EXAMPLE = ROOT / "examples" / "order_payment" / "order_payment.py"
 
 
 def test_the_example_blocks_while_the_coordinator_is_gone_and_ends_as_it_decided() -> None:

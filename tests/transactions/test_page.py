@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 import pytest
 
@@ -13,9 +12,10 @@ from quorate.transactions.effects import Send
 from quorate.transactions.messages import Address, AnyMessage, Decision, Outcome, Vote
 from quorate.transactions.records import AnyRecord
 from quorate.transactions.table import Add, operation
+from tests.support.paths import DOCS
 from tests.transactions.world import CLIENT, COORDINATOR, Host, Life, Packet, World
 
-PAGE = Path(__file__).parents[2] / "docs" / "protocols" / "two_phase_commit.md"
+PAGE = DOCS / "protocols" / "two_phase_commit.md"
 WIDTH = 108
 HOP_MS = 10
 STOCK, PAYMENT = "stock", "payment"

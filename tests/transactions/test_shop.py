@@ -5,15 +5,14 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
 from tests.mutants.mutant import Mutant
 from tests.mutants.two_phase_commit import MUTANTS
+from tests.support.paths import ROOT
 from tests.transactions.shop import CLIMATES, Climate, run
 
-ROOT = Path(__file__).parents[2]
 SEEDS = 200
 
 EVER = ("in doubt for long", "committed", "aborted after a promise", "begun", "told", "audits", "refused")

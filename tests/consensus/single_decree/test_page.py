@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -14,8 +13,9 @@ from quorate.simulation.diagram_text import render_text
 from quorate.simulation.trace import Trace
 from tests.consensus.single_decree.test_duel import AtOnce, duel
 from tests.consensus.single_decree.world import World
+from tests.support.paths import DOCS
 
-PAGE = Path(__file__).parents[3] / "docs" / "protocols" / "single_decree_paxos.md"
+PAGE = DOCS / "protocols" / "single_decree_paxos.md"
 
 
 class OnlyNodeThreeHearsNodeOne:

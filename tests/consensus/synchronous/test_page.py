@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from pathlib import Path
 
 import pytest
 
@@ -12,8 +11,9 @@ from quorate.consensus.synchronous.late import one_late_message
 from quorate.consensus.synchronous.rounds import Crash
 from quorate.simulation.diagram_text import render_text
 from quorate.simulation.trace import Trace
+from tests.support.paths import DOCS
 
-PAGE = Path(__file__).parents[3] / "docs" / "protocols" / "synchronous.md"
+PAGE = DOCS / "protocols" / "synchronous.md"
 
 
 def draw(outcome: Outcome, crashes: Collection[Crash], rounds: int) -> str:

@@ -24,9 +24,9 @@ from pathlib import Path
 from quorate.node.addresses import Address
 from quorate.node.config import render_config
 from tests.services.etcd.peer import Etcd, Peer, Quorate, environment
+from tests.support.paths import DOCS
 
-ROOT = Path(__file__).parents[3]
-DOCUMENT = ROOT / "docs" / "compatibility.md"
+DOCUMENT = DOCS / "compatibility.md"
 BEGIN, END = "<!-- python-etcd3: generated -->\n", "<!-- /python-etcd3 -->\n"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "quorate-python-etcd3"
 RELEASE = "0.12.0"

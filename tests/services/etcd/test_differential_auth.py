@@ -20,11 +20,11 @@ import pytest
 from google.protobuf.message import Message
 
 from quorate.services.etcd import etcd_pb2 as pb
-from tests.client.conftest import etcd_35
 from tests.marks import thorough
 from tests.services.etcd.differential import Server
 from tests.services.etcd.json_client import JsonServer
 from tests.services.etcd.peer import Etcd, Quorate
+from tests.support.fixtures.client_servers import etcd_35
 
 SECONDS = float(os.environ.get("ETCD_DIFFERENTIAL_SECONDS", "0"))
 SEED = int(os.environ.get("ETCD_DIFFERENTIAL_SEED", "1"))

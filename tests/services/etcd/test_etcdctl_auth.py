@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 import quorate
-from tests.client.conftest import etcd_35
 from tests.marks import thorough
 from tests.services.etcd.peer import Etcd, Quorate, etcdctl, require_etcd
 from tests.services.etcd.sessions import Session, compare
+from tests.support.fixtures.client_servers import etcd_35
+from tests.support.paths import DOCS
 
 pytestmark = pytest.mark.processes
 
@@ -107,7 +108,7 @@ ONLY_3_5 = ("auth status",)
 
 def test_the_session_on_the_page() -> None:
     require_etcd("etcdctl")
-    page = (Path(__file__).parents[3] / "docs" / "services" / "etcd.md").read_text(encoding="utf-8")
+    page = (DOCS / "services" / "etcd.md").read_text(encoding="utf-8")
     session = re.findall(r"## Users and roles\n.*?```console\n(.*?)```", page, re.DOTALL)[0]
     with quorate.Server() as server:
         for command, output in re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", session, re.MULTILINE):

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.client.conftest import etcd_35
 from tests.services.etcd.peer import Etcd, Peer, Quorate, etcdctl
 from tests.services.etcd.sessions import Session, compare
+from tests.support.fixtures.client_servers import etcd_35
 
 ETCD_HEALTH_INTERVAL_S = 5.0
 """etcd refuses to remove a member until its peers have been connected for this long."""

@@ -21,13 +21,13 @@ from quorate.services.etcd import etcd_pb2 as pb
 from quorate.services.etcd.gateway.call import HttpCall
 from quorate.services.etcd.gateway.gateway import SHORT_BYTES
 from quorate.services.etcd.options import EtcdOptions
-from tests.client.conftest import etcd_35
 from tests.garbage import alive, without_collector
 from tests.processes.cluster import eventually
 from tests.services.etcd.differential import REVISIONS
 from tests.services.etcd.door_cluster import Doors, serving
 from tests.services.etcd.json_client import answer, ask, results
 from tests.services.etcd.peer import Etcd, Peer, require_etcd
+from tests.support.fixtures.client_servers import etcd_35
 
 PUT, RANGE, TXN, WATCH = "/v3/kv/put", "/v3/kv/range", "/v3/kv/txn", "/v3/watch"
 OWN = ("cluster_id", "member_id", "raft_term")

@@ -14,9 +14,9 @@ from click.testing import CliRunner
 from quorate.cli.etcd_file import load_etcd_file
 from quorate.cli.main import main
 from quorate.services.etcd import etcd_pb2 as pb
-from tests.client.conftest import etcd_35
 from tests.processes.cluster import eventually
 from tests.services.etcd.peer import Etcd, Peer, Quorate, environment, etcdctl, running_etcdctl
+from tests.support.fixtures.client_servers import etcd_35
 
 pytestmark = pytest.mark.processes
 

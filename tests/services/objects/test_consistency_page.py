@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
@@ -13,8 +12,9 @@ from quorate.simulation.cluster import host_of
 from quorate.simulation.diagram_text import render_text
 from quorate.simulation.trace import Trace
 from tests.services.objects.stage import APPLES, Cluster
+from tests.support.paths import DOCS
 
-PAGE = Path(__file__).parents[3] / "docs" / "consistency.md"
+PAGE = DOCS / "consistency.md"
 WIDTH = 100
 
 

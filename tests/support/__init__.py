@@ -1,0 +1,1 @@
+"""Helpers that tests share. This package contains no tests."""
