@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from quorate.consensus.replica import NodeId
 from quorate.net.handshake import HandshakeRefused
 from quorate.net.principal import Principal
 from quorate.net.probe import probe
 from quorate.node.addresses import parse_address
+from quorate.node.admin_api import NodeApi
 from quorate.node.gate import Gate
 from quorate.node.group import ReplicatedGroup
-from quorate.node.operations import PROBE_TIMEOUT_S, CannotChange, has_everything
+from quorate.node.operations import PROBE_TIMEOUT_S, CannotChange, Operations, has_everything
 from quorate.node.room import CLUSTER_GROUP
 from quorate.services.cluster.commands import Add, Promote, Remove
 from quorate.services.cluster.plan import Transfer, judge
 from quorate.services.interface import Member, NotDone, WhyNot
-
-if TYPE_CHECKING:
-    from quorate.node.node import Node
 
 PATIENCE_S: Final = 2.0
 """For what soon passes by itself: etcd's tools wait for an answer for five seconds."""
@@ -31,8 +29,9 @@ _log = logging.getLogger(__name__)
 class DoorRequests:
     """For the door of one service."""
 
-    def __init__(self, node: Node, service: str, gate: Gate) -> None:
+    def __init__(self, node: NodeApi, service: str, gate: Gate) -> None:
         self._node = node
+        self._operations = Operations(node)
         self._service = service
         self._gate = gate
 
@@ -55,7 +54,7 @@ class DoorRequests:
         ]
 
     async def catch_up(self) -> bool:
-        await self._node.operations.first_moment()
+        await self._operations.first_moment()
         return bool(self._node.members.version) and await has_everything(self._group_of(CLUSTER_GROUP))
 
     async def add(self, address: str, *, votes: bool) -> NodeId:
@@ -71,7 +70,7 @@ class DoorRequests:
         await self._change(Remove(0, node))
 
     async def _change(self, change: Add | Promote | Remove) -> None:
-        operations = self._node.operations
+        operations = self._operations
         try:
             decision = await operations.change(change, patience_s=PATIENCE_S)
             if isinstance(change, Remove) and decision.refusal is not None and decision.verdict.after.spare == 0:

@@ -18,7 +18,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -28,6 +28,7 @@ from quorate.net.http1.messages import Answer, BadRequest, Stream, json_answer
 from quorate.net.probe import probe
 from quorate.node.addresses import parse_address, why_unreachable
 from quorate.node.admin import Body, Handler, Route
+from quorate.node.admin_api import NodeApi
 from quorate.node.group import ReplicatedGroup
 from quorate.node.protocols import why_members_stay
 from quorate.node.snapshotting import SnapshotFailed
@@ -37,9 +38,6 @@ from quorate.services.cluster.plan import Transfer, Verdict, judge
 from quorate.services.interface import OutboundSender
 from quorate.storage.backup import BackupEncoder, BackupHeader
 from quorate.storage.snapshots import SnapshotInfo
-
-if TYPE_CHECKING:
-    from quorate.node.node import Node
 
 PROBE_TIMEOUT_S: Final = 2.0
 PATIENCE_S: Final = 10.0
@@ -96,7 +94,7 @@ class Decision(NamedTuple):
 class Operations:
     """The handlers, for the admin listener of one node."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: NodeApi) -> None:
         self._node = node
 
     def pages(self) -> dict[Route, Handler]:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
@@ -26,7 +25,7 @@ from quorate.services.objects.commands import OPAQUE, SWEEP_FORMAT, answer_key, 
 from quorate.services.objects.lines import Asked, Lines
 from quorate.services.objects.looks import LOOK_AGAIN_S, Looks
 from quorate.services.objects.notes import Ask, Post
-from quorate.services.objects.outcome import Outcome, key_cache_full, outcome_of, unknown, upgrade_incomplete
+from quorate.services.objects.outcome import Outcome, Page, key_cache_full, outcome_of, unknown, upgrade_incomplete
 from quorate.services.objects.quota import OpaqueKeyLimits, Quota
 from quorate.services.objects.runs import Runs
 from quorate.services.objects.showcase import ObjectsShowcase
@@ -57,16 +56,6 @@ class Front(Protocol):
     async def open(self) -> None: ...
 
     async def stop(self) -> None: ...
-
-
-@dataclass(frozen=True, slots=True)
-class Page:
-    """Some objects of a class, in the order of their keys."""
-
-    keys: tuple[str, ...]
-    outcome: Outcome
-    """Without an answer."""
-    has_more: bool = False
 
 
 class ObjectsDoor:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote
 
@@ -127,3 +128,13 @@ def conflict(key: bytes) -> Outcome:
 
 def _problem(code: str, name: str, message: str, **details: object) -> Outcome:
     return Outcome(problem=Problem(code, name, message, json.dumps(details).encode()))
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """Some objects of a class, in the order of their keys."""
+
+    keys: tuple[str, ...]
+    outcome: Outcome
+    """Without an answer."""
+    has_more: bool = False

@@ -3,24 +3,43 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final, Protocol
 
-from quorate.objects.messages import ObjectName
+from quorate.objects.messages import Catalogue, ObjectName
 from quorate.services.interface import Freshness, Level
 from quorate.services.objects.commands import object_key
+from quorate.services.objects.outcome import Outcome, Page
+from quorate.services.objects.table import Row
 from quorate.services.showcase import MAX_VALUE_BYTES, PAGE, Entries, Entry, Item, Line, Sessions, as_text
-
-if TYPE_CHECKING:
-    from quorate.services.objects.door import ObjectsDoor
 
 AS_IT_IS: Final = Freshness(Level.EVENTUAL)
 SEARCHED_AT_ONCE: Final = 1_000
 
 
+class ObjectAccess(Protocol):
+    """The operations on objects that the console's browser needs.  `ObjectsDoor` implements them."""
+
+    @property
+    def catalogue(self) -> Catalogue | None:
+        """The classes and transactions of the user's code, or None until the code is loaded."""
+        ...
+
+    def row(self, key: bytes) -> Row | None: ...
+
+    def keys(self, start: bytes, limit: int) -> Sequence[bytes]: ...
+
+    async def list(self, kind: str, after_key: str, limit: int, freshness: Freshness) -> Page: ...
+
+    async def call(self, target: ObjectName, method: str, arguments: bytes, *, freshness: Freshness) -> Outcome: ...
+
+    async def delete(self, target: ObjectName) -> Outcome: ...
+
+
 class ObjectsShowcase:
     """`quorate.services.showcase.Showcase`.  Classes are folders."""
 
-    def __init__(self, door: ObjectsDoor) -> None:
+    def __init__(self, door: ObjectAccess) -> None:
         self._door = door
 
     async def entries(self, folder: bytes, start: bytes, search: bytes) -> Entries:
