@@ -20,7 +20,7 @@ from tests.support.paths import ROOT
 SOURCE = ROOT / "src"
 
 LAYERS = (
-    {"holders"},
+    {"_version", "holders", "random_source"},
     {"availability", "certificates", "clocks", "compilation", "encoding", "errors", "formats", "logs", "quorums"},
     {"consensus", "objects", "transactions"},
     {"storage"},
@@ -54,7 +54,7 @@ LABORATORY_COMMANDS = {
 """The only modules outside the laboratory that may import it: nothing that runs in production does."""
 
 TOP_MODULES = {"quorate", "quorate.__main__"}
-"""Modules in no layer.  The package itself must import nothing; `__main__` imports the command line."""
+"""Modules in no layer.  The package itself imports only its version; `__main__` imports the command line."""
 
 LAZY = {("quorate", "importlib")}
 """The names that users take from the package itself are imported when they ask, so not by importing it."""
@@ -174,7 +174,7 @@ def wrong_directions(module: Module, known: Mapping[str, Module] = MODULES) -> I
             continue
         place = f"{module.name}:{line} imports {target}"
         if module.name in TOP_MODULES:
-            if module.name == "quorate":
+            if module.name == "quorate" and target != "quorate._version":
                 yield f"{place}: the package itself imports nothing, because every module imports it"
             continue
         other = layer_of(target)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
+from quorate._version import __version__ as __version__
+
 if TYPE_CHECKING:
     from quorate.client.asynchronous import AsyncClient
     from quorate.client.blocking import Client
@@ -42,8 +44,6 @@ if TYPE_CHECKING:
     from quorate.statemachine.machine import StateMachine, command
     from quorate.statemachine.replicated import Replicated
     from quorate.testing.server import Server
-
-__version__ = "0.1.0"
 
 _HOMES = MappingProxyType(
     {

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate import __version__
+from quorate._version import __version__
 
 OLDEST: Final = 3
 NEWEST: Final = 4

@@ -24,12 +24,12 @@ from quorate.consensus.replica import (
     ConsensusProtocol,
     Effects,
     Event,
-    RandomSource,
     ReadBarrier,
     Replica,
     ReplicaConfig,
     Status,
 )
+from quorate.random_source import RandomSource
 from tests.marks import thorough
 
 BY_NAME = {partition.name: partition for partition in PARTITIONS}

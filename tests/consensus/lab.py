@@ -23,7 +23,6 @@ from quorate.consensus.replica import (
     Message,
     NodeId,
     Persisted,
-    RandomSource,
     Receive,
     Replica,
     ReplicaConfig,
@@ -33,6 +32,7 @@ from quorate.consensus.replica import (
     SnapshotSent,
     Tick,
 )
+from quorate.random_source import RandomSource
 from quorate.simulation.durable_records import DurableRecords
 
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quorate import __version__
+from quorate._version import __version__
 from quorate.formats import NEWEST, OLDEST
 from quorate.net.connection import HANDSHAKE_FRAME_BYTES
 from quorate.net.handshake import (

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 import uvloop
 
-from quorate import __version__
+from quorate._version import __version__
 from quorate.net.connection import Direction
 from quorate.net.handshake import (
     ANY_NODE,

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from quorate.client.zookeeper import ZooKeeperClient
-from quorate.node.room import CLUSTER_GROUP
+from quorate.node.protocols import CLUSTER_GROUP
 from quorate.services.cluster.commands import Remove
 from quorate.simulation.cluster import SERVICE_GROUP
 from tests.marks import thorough

@@ -12,8 +12,7 @@ from quorate.client.zookeeper import ZooKeeperClient
 from quorate.consensus import paxos, raft, zab
 from quorate.consensus.paxos.ballots import round_of
 from quorate.consensus.replica import Leadership, Role
-from quorate.node.protocols import protocols_of
-from quorate.node.room import CLUSTER_GROUP
+from quorate.node.protocols import CLUSTER_GROUP, protocols_of
 from quorate.simulation.cluster import SERVICE_GROUP
 from tests.node.whole_nodes import PROTOCOL, WholeNodes, endpoint_of
 

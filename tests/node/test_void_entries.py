@@ -14,8 +14,9 @@ from quorate.consensus.paxos.hard_state import decode_hard_state, encode_hard_st
 from quorate.consensus.paxos.messages import Accept
 from quorate.consensus.protocols import PROTOCOLS
 from quorate.consensus.records import Entry, Recovered, SaveEntry, SaveState
-from quorate.consensus.replica import ConsensusProtocol, Effects, Event, RandomSource, Receive, Replica, ReplicaConfig
+from quorate.consensus.replica import ConsensusProtocol, Effects, Event, Receive, Replica, ReplicaConfig
 from quorate.node.wire import Batch, Payload, PayloadCodec
+from quorate.random_source import RandomSource
 from quorate.services.cluster.commands import Add, Promote
 from quorate.services.zookeeper.commands import create_session
 from quorate.simulation.cluster import SERVICE_GROUP

@@ -11,8 +11,7 @@ from typing import Any, TypeVar
 
 from quorate.node.config import LimitsConfig
 from quorate.node.node import Node
-from quorate.node.protocols import protocol_text, protocols_of
-from quorate.node.room import CLUSTER_GROUP
+from quorate.node.protocols import CLUSTER_GROUP, protocol_text, protocols_of
 from quorate.node.roster import RemovedFromCluster
 from quorate.services.cluster.commands import Add, Promote, Remove
 from quorate.services.cluster.door import ChangeRefused, OutcomeUnknown

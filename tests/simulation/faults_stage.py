@@ -9,7 +9,7 @@ from random import Random
 from quorate.client.zookeeper import ZooKeeperClient
 from quorate.client.zookeeper_errors import ZooKeeperError
 from quorate.consensus.replica import ConsensusProtocol
-from quorate.node.room import CLUSTER_GROUP
+from quorate.node.protocols import CLUSTER_GROUP
 from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.simulation.cluster import SERVICE_GROUP, ClusterSettings, SimulatedCluster, client_host, host_of
 from quorate.simulation.faults import FAULTS

@@ -18,7 +18,7 @@ from quorate.consensus.raft.messages import RaftMessage, RequestVote
 from quorate.consensus.records import Recovered, SaveState
 from quorate.consensus.replica import ConsensusProtocol, Message, Receive, ReplicaConfig, Tick
 from quorate.node.config import LimitsConfig, StorageConfig
-from quorate.node.room import CLUSTER_GROUP
+from quorate.node.protocols import CLUSTER_GROUP
 from quorate.services.interface import Service
 from quorate.services.zookeeper.commands import create_session, write
 from quorate.services.zookeeper.protocol import PASSWORD_BYTES, Create, Op

@@ -10,8 +10,9 @@ from typing import Any, cast
 import pytest
 from examples.simulate_counter import Counter
 
-from quorate.consensus.replica import Leadership, RandomSource, Role
+from quorate.consensus.replica import Leadership, Role
 from quorate.errors import OutcomeUnknown, Refused
+from quorate.random_source import RandomSource
 from quorate.services.interface import DoorConfig
 from quorate.services.interface import Refused as Why
 from quorate.simulation.framed_client import StateMachineClient

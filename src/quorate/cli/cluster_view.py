@@ -22,16 +22,13 @@ from quorate.cli.admin import (
     reachable,
 )
 from quorate.node.addresses import Address, parse_address
-from quorate.node.protocols import quorum_sizes
+from quorate.node.protocols import CLUSTER_GROUP, quorum_sizes
 from quorate.quorums import AtLeast, Flexible, Joint, Majority, Quorum
 
 ANSWER_TIMEOUT_S = 2.0
 
 MAX_ROUNDS = 3
 """Of asking the nodes that a better answer names.  One is the rule; more take members that change meanwhile."""
-
-CLUSTER_GROUP = 0
-"""The group that decides about the members; the others are services'."""
 
 
 @dataclass(frozen=True, slots=True)

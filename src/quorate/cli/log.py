@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorate.cli.cluster_view import CLUSTER_GROUP
 from quorate.cli.errors import EXIT_FAILURE, CommandError
 from quorate.cli.tables import show_bytes
 from quorate.node.config import SERVICE_GROUPS
-from quorate.node.protocols import CLUSTER_SERVICE, protocols_in, without_sizes
+from quorate.node.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, protocols_in, without_sizes
 
 if TYPE_CHECKING:
     from quorate.storage.log_inspection import InspectedRecord

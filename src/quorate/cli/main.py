@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from quorate import __version__
+from quorate._version import __version__
 from quorate.cli.errors import EXIT_INTERRUPTED, CommandError
 from quorate.formats import UnknownFormat
 

@@ -10,12 +10,13 @@ import click
 
 from quorate.cli.admin import Endpoints, Members, MemberStatus, NoAnswer, NodeStatus
 from quorate.cli.changes import Settling, change_members
-from quorate.cli.cluster_view import CLUSTER_GROUP, ClusterView, admin_of, view_cluster
+from quorate.cli.cluster_view import ClusterView, admin_of, view_cluster
 from quorate.cli.config_template import NodeSpec, listening_addresses, render_node_config, start_command
 from quorate.cli.endpoints import command_line, endpoint_option, no_node_answers
 from quorate.cli.errors import CommandError, Interrupted
 from quorate.cli.tables import render_table
 from quorate.node.addresses import Address, parse_address, why_unreachable
+from quorate.node.protocols import CLUSTER_GROUP
 
 DEFAULT_TIMEOUT_S = 60.0
 

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorate.cli.cluster_view import CLUSTER_GROUP
 from quorate.cli.config_template import read_template
 from quorate.cli.errors import CommandError
 from quorate.cli.member import NODE, peer_address
@@ -19,6 +18,7 @@ from quorate.cli.snapshot import as_text, finished, load_backup, new_node, resto
 from quorate.cli.tables import render_table
 from quorate.node.addresses import Address
 from quorate.node.config import SERVICE_GROUPS, NodeConfig
+from quorate.node.protocols import CLUSTER_GROUP
 from quorate.storage.system import left_to_owner
 
 if TYPE_CHECKING:

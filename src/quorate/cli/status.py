@@ -13,12 +13,13 @@ from datetime import UTC, datetime
 import click
 
 from quorate.cli.admin import Endpoints, NoAnswer
-from quorate.cli.cluster_view import CLUSTER_GROUP, ClusterView, NodeView, heading_of, view_cluster
+from quorate.cli.cluster_view import ClusterView, NodeView, heading_of, view_cluster
 from quorate.cli.endpoints import endpoint_option, no_node_answers
 from quorate.cli.errors import EXIT_FAILURE
 from quorate.cli.exposure import extra_cas, more_open
 from quorate.cli.tables import render_table, show_bytes
 from quorate.holders import RENEWAL_S
+from quorate.node.protocols import CLUSTER_GROUP
 
 EPILOG = """\b
 Examples:

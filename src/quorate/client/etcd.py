@@ -70,7 +70,7 @@ from quorate.services.etcd.errors import EtcdError
 if TYPE_CHECKING:
     import ssl
 
-    from quorate.consensus.replica import RandomSource
+    from quorate.random_source import RandomSource
 
 M = TypeVar("M", bound=Message)
 Q = TypeVar("Q")

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, TypedDict
 from quorate.client.tls import ReloadingContext
 
 if TYPE_CHECKING:
-    from quorate.consensus.replica import RandomSource
+    from quorate.random_source import RandomSource
 
 DEFAULT_PORT: Final = 2379
 LOCAL_CLUSTER: Final = ("127.0.0.1:2379", "127.0.0.1:2380", "127.0.0.1:2381")

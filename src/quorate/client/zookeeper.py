@@ -33,7 +33,7 @@ from quorate.client.zookeeper_errors import (
 )
 from quorate.client.zookeeper_link import Link, Request
 from quorate.client.zookeeper_watches import Watcher, WatchEvent, WatchList
-from quorate.consensus.replica import RandomSource
+from quorate.random_source import RandomSource
 from quorate.services.zookeeper.jute import Reader, pack_buffer
 from quorate.services.zookeeper.protocol import (
     ANYONE,

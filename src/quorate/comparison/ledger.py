@@ -16,18 +16,9 @@ from quorate.consensus.membership import Configuration
 from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.records import Recovered
-from quorate.consensus.replica import (
-    ConsensusProtocol,
-    Effects,
-    Event,
-    Message,
-    NodeId,
-    RandomSource,
-    Replica,
-    ReplicaConfig,
-    Status,
-)
+from quorate.consensus.replica import ConsensusProtocol, Effects, Event, Message, NodeId, Replica, ReplicaConfig, Status
 from quorate.consensus.zab import messages as zab
+from quorate.random_source import RandomSource
 
 ELECTION_MESSAGES = (
     *(raft.RequestVote, raft.Vote),

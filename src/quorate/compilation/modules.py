@@ -54,12 +54,14 @@ GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
 """Name of a shared library -> its modules.  Several, so that several processors make them."""
 
 PARTS: Final = (
+    "_version.py",
     "compilation",
     "encoding",
     "errors.py",
     "formats.py",
     "holders.py",
     "quorums.py",
+    "random_source.py",
     "consensus",
     "storage",
     "net",

@@ -14,9 +14,10 @@ from typing import Protocol, TypeAlias
 from quorate.consensus.configurations import recover_configurations
 from quorate.consensus.membership import Configuration
 from quorate.consensus.records import CompactedThrough, Entry, Recovered
-from quorate.consensus.replica import Effects, InstallSnapshot, Message, NodeId, RandomSource, ReplicaConfig
+from quorate.consensus.replica import Effects, InstallSnapshot, Message, NodeId, ReplicaConfig
 from quorate.consensus.timing import Timing
 from quorate.quorums import PhasedQuorum
+from quorate.random_source import RandomSource
 
 QuorumOf: TypeAlias = Callable[[Configuration], PhasedQuorum]
 

@@ -10,8 +10,9 @@ from quorate.consensus.core import ServerCore
 from quorate.consensus.log import Log
 from quorate.consensus.membership import PREFIX, Configuration
 from quorate.consensus.records import Entry, Recovered, SaveEntry, TruncateFrom
-from quorate.consensus.replica import Effects, RandomSource, ReplicaConfig
+from quorate.consensus.replica import Effects, ReplicaConfig
 from quorate.quorums import Quorum
+from quorate.random_source import RandomSource
 
 
 class LogCore(ServerCore):

@@ -24,6 +24,7 @@ import msgspec
 
 from quorate.consensus.membership import Configuration
 from quorate.consensus.records import Entry, Record, Recovered
+from quorate.random_source import RandomSource
 
 NodeId: TypeAlias = int
 
@@ -289,12 +290,6 @@ class Status:
     """On a leader: peers that answer and hold what was committed a heartbeat ago."""
     successor: NodeId | None = None
     """To whom the leader hands over."""
-
-
-class RandomSource(Protocol):
-    """The part of `random.Random` that a replica may use."""
-
-    def randrange(self, start: int, stop: int) -> int: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final, Protocol, Self
 
 import msgspec
 
-from quorate import __version__
+from quorate._version import __version__
 from quorate.formats import FIRST, NEWEST, OLDEST
 from quorate.net.credentials import Context, Credentials
 from quorate.net.principal import ANYBODY, Principal, Proof

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from quorate.consensus.records import Recovered
 from quorate.node.config import SERVICE_GROUPS, NodeConfig
 from quorate.node.decoding import decoding
-from quorate.node.protocols import protocol_text, protocols_in, protocols_of, why_members_stay
-from quorate.node.recovery import CLUSTER_GROUP, apply_entries
+from quorate.node.protocols import CLUSTER_GROUP, protocol_text, protocols_in, protocols_of, why_members_stay
+from quorate.node.recovery import apply_entries
 from quorate.node.snapshotting import DamagedData
 from quorate.services.cluster.store import ClusterStore
 from quorate.storage.disk import Disk

@@ -15,7 +15,7 @@ from quorate.node.admin_api import NodeApi
 from quorate.node.gate import Gate
 from quorate.node.group import ReplicatedGroup
 from quorate.node.operations import PROBE_TIMEOUT_S, CannotChange, Operations, has_everything
-from quorate.node.room import CLUSTER_GROUP
+from quorate.node.protocols import CLUSTER_GROUP
 from quorate.services.cluster.commands import Add, Promote, Remove
 from quorate.services.cluster.plan import Transfer, judge
 from quorate.services.interface import Member, NotDone, WhyNot

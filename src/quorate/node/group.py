@@ -16,7 +16,6 @@ from quorate.consensus.replica import (
     Leadership,
     Message,
     NodeId,
-    RandomSource,
     ReadBarrier,
     ReplicaConfig,
     Role,
@@ -30,6 +29,7 @@ from quorate.node.ports import GroupHost
 from quorate.node.proposals import Proposals, WaiterEvents
 from quorate.node.snapshot_header import GroupSlice
 from quorate.node.wire import Forward, ForwardRefused, Held, Hold, HoldEnded, Note, Question
+from quorate.random_source import RandomSource
 from quorate.services.interface import (
     LARGE_COMMAND_BYTES,
     Door,

@@ -21,7 +21,7 @@ import msgspec
 from quorate.consensus.replica import NodeId
 from quorate.net.links import Links
 from quorate.node.chronicle import MAX_HAPPENINGS, Chronicle, Happening
-from quorate.node.room import CLUSTER_GROUP
+from quorate.node.protocols import CLUSTER_GROUP
 from quorate.node.wire import Look, Report
 
 INTERVAL_S: Final = 1.0

@@ -10,7 +10,7 @@ from quorate.net.links import Links
 from quorate.net.listener import PeerListener
 from quorate.node.group import ReplicatedGroup
 from quorate.node.ports import GroupHost
-from quorate.node.room import CLUSTER_GROUP
+from quorate.node.protocols import CLUSTER_GROUP
 from quorate.node.roster import Roster, as_endpoint
 from quorate.node.wire import Met, Positions, Question
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
-from quorate import __version__
+from quorate._version import __version__
 from quorate.consensus.paxos import flexible
 from quorate.consensus.protocols import PROTOCOLS
 from quorate.consensus.records import Recovered
@@ -53,8 +53,8 @@ from quorate.node.metrics import MetricsPage
 from quorate.node.neighbours import Neighbours
 from quorate.node.operations import Operations
 from quorate.node.outbox import Outbox
-from quorate.node.protocols import CLUSTER_SERVICE, deciding_quorums, quorum_sizes
-from quorate.node.room import CLUSTER_GROUP, DiskRoom
+from quorate.node.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, deciding_quorums, quorum_sizes
+from quorate.node.room import DiskRoom
 from quorate.node.roster import Roster, Standing
 from quorate.node.self_watch import SelfWatch
 from quorate.node.snapshotting import DamagedData, Snapshotter

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
-from quorate import __version__
+from quorate._version import __version__
 from quorate.net.handshake import HandshakeRefused, LocalIdentity, Portrait
 from quorate.net.http1.messages import Answer, BadRequest, Stream, json_answer
 from quorate.net.probe import probe

@@ -24,6 +24,8 @@ PROTOCOL_NAMES: Final = ("raft", "paxos", "zab")
 _WITH_QUORUMS: Final = re.compile(r"paxos:([1-9])\+([1-9])")
 EXAMPLE: Final = "etcd=paxos,zookeeper=zab"
 
+CLUSTER_GROUP: Final = 0
+"""The id of the group that replicates the membership.  Peer messages that belong to no group also carry this id."""
 CLUSTER_SERVICE: Final = "cluster"
 """The cluster's own group, which owns the members, goes by this name."""
 

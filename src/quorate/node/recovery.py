@@ -51,7 +51,14 @@ from quorate.consensus.records import CompactedThrough, Entry, InvalidState, Rec
 from quorate.consensus.replica import ConsensusProtocol, NodeId
 from quorate.node.config import DEFAULT_REVISION_BUMP, SERVICE_GROUPS
 from quorate.node.decoding import check_log, decoding, load_snapshot
-from quorate.node.protocols import CLUSTER_SERVICE, protocol_text, protocols_in, protocols_of, without_sizes
+from quorate.node.protocols import (
+    CLUSTER_GROUP,
+    CLUSTER_SERVICE,
+    protocol_text,
+    protocols_in,
+    protocols_of,
+    without_sizes,
+)
 from quorate.node.snapshot_header import GroupSlice, decode_header
 from quorate.node.wire import Batch, Payload, PayloadCodec
 from quorate.services.cluster.commands import Member, Recover, encode
@@ -63,8 +70,6 @@ from quorate.storage.identity import Identity
 from quorate.storage.log_recovery import read_log
 from quorate.storage.rebuild import STAGED_SNAPSHOTS, NewIdentity, discard_staged, finish_interrupted, start_over
 from quorate.storage.snapshots import SnapshotInfo, Snapshots
-
-CLUSTER_GROUP = 0
 
 StoreFactory = Callable[[str], RestorableStore]
 """Returns an empty store for the name of a service."""

@@ -11,14 +11,13 @@ from collections.abc import Callable, Iterable
 
 from quorate.consensus.replica import NodeId
 from quorate.net.links import Links
+from quorate.node.protocols import CLUSTER_GROUP
 from quorate.node.wire import Room
 from quorate.quorums import AtLeast, Quorum
 from quorate.storage.log import Log
 
 _log = logging.getLogger(__name__)
 
-CLUSTER_GROUP = 0
-"""The group number of messages that concern no service's group."""
 ALLOCATE_INTERVAL_MS = 1000
 
 

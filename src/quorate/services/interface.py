@@ -16,10 +16,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 
-from quorate.consensus.replica import Leadership, NodeId, RandomSource
+from quorate.consensus.replica import Leadership, NodeId
 from quorate.net.credentials import Credentials
 from quorate.net.principal import Principal
 from quorate.net.turns import Turns
+from quorate.random_source import RandomSource
 from quorate.services.showcase import Showcase
 
 LARGE_COMMAND_BYTES: Final = 32 << 10

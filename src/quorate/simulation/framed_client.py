@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Final, cast
 
-from quorate.consensus.replica import RandomSource
 from quorate.errors import OutcomeUnknown, Refused
+from quorate.random_source import RandomSource
 from quorate.simulation.framed_wire import REPLY_HEAD, BadFrame, Frames, Status, encode_request
 
 CONNECT_LIMIT_S: Final = 1.0

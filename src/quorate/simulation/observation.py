@@ -30,13 +30,13 @@ from quorate.consensus.replica import (
     Event,
     Message,
     NodeId,
-    RandomSource,
     ReadBarrier,
     Receive,
     Replica,
     ReplicaConfig,
     Status,
 )
+from quorate.random_source import RandomSource
 from quorate.simulation.configuration_history import ChangeCounts
 from quorate.simulation.invariants import Counts, GroupInvariants
 from quorate.simulation.mailbox import Delivery, MailboxFaults

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from quorate.consensus.membership import Configuration
 from quorate.node.group import ReplicatedGroup
 from quorate.node.node import Node
-from quorate.node.room import CLUSTER_GROUP
+from quorate.node.protocols import CLUSTER_GROUP
 from quorate.services.cluster.commands import Add, Promote, Remove
 from quorate.services.cluster.plan import judge
 from quorate.services.cluster.store import ClusterStore, Outcome

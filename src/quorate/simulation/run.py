@@ -23,8 +23,7 @@ from typing import Any
 from quorate.consensus.protocols import PROTOCOLS
 from quorate.consensus.replica import Message, NodeId
 from quorate.node.node import named_protocol
-from quorate.node.protocols import protocols_of, quorum_sizes
-from quorate.node.room import CLUSTER_GROUP
+from quorate.node.protocols import CLUSTER_GROUP, protocols_of, quorum_sizes
 from quorate.services.interface import Service
 from quorate.simulation.campaign import EVERY_FAULT_RUNS
 from quorate.simulation.cluster import CLIENT_PORT, PEER_PORT, SERVICE_GROUP, ClusterSettings, SimulatedCluster, host_of

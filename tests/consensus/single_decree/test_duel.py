@@ -6,9 +6,10 @@ from random import Random
 
 import pytest
 
-from quorate.consensus.replica import Message, NodeId, RandomSource
+from quorate.consensus.replica import Message, NodeId
 from quorate.consensus.single_decree.hard_state import decode_proposer
 from quorate.consensus.single_decree.messages import Accept
+from quorate.random_source import RandomSource
 from quorate.simulation.trace import Trace
 from tests.consensus.single_decree.world import World
 

@@ -12,11 +12,12 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final, NamedTuple, Protocol
 
-from quorate.consensus.replica import Message, NodeId, RandomSource
+from quorate.consensus.replica import Message, NodeId
 from quorate.consensus.single_decree import Acceptor, Learner, Proposer
 from quorate.consensus.single_decree.hard_state import decode_acceptor
 from quorate.consensus.single_decree.messages import Accept, Accepted, Effects, Prepare, Promise, Proposal, Rejected
 from quorate.quorums import Majority
+from quorate.random_source import RandomSource
 from quorate.simulation.trace import Trace
 
 STRAGGLERS_MS: Final = 600

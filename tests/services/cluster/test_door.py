@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from quorate.consensus.replica import Leadership, NodeId, RandomSource, Role
+from quorate.consensus.replica import Leadership, NodeId, Role
+from quorate.random_source import RandomSource
 from quorate.services.cluster.commands import Add, Form, Member, Remove
 from quorate.services.cluster.door import ChangeRefused, ClusterDoor, OutcomeUnknown, Waiter
 from quorate.services.cluster.service import CLUSTER

@@ -17,8 +17,9 @@ from typing import Any, NamedTuple, TypeVar
 import grpc
 from google.protobuf.message import Message
 
-from quorate.consensus.replica import Leadership, RandomSource, Role
+from quorate.consensus.replica import Leadership, Role
 from quorate.net.principal import Principal
+from quorate.random_source import RandomSource
 from quorate.services.etcd.door import EtcdDoor
 from quorate.services.etcd.options import EtcdOptions
 from quorate.services.etcd.service import make_service

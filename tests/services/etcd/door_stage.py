@@ -6,11 +6,12 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from quorate.consensus.replica import Leadership, RandomSource, Role
+from quorate.consensus.replica import Leadership, Role
 from quorate.net.grpc.calls import Call
 from quorate.net.grpc.chunked import ChunkedMessage
 from quorate.net.grpc.status import Code
 from quorate.net.principal import ANYBODY, Principal, Proof
+from quorate.random_source import RandomSource
 from quorate.services.etcd import commands
 from quorate.services.etcd import etcd_pb2 as pb
 from quorate.services.etcd.errors import EtcdError

@@ -14,7 +14,8 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
-from quorate.consensus.replica import Leadership, RandomSource, Role
+from quorate.consensus.replica import Leadership, Role
+from quorate.random_source import RandomSource
 from quorate.services.interface import DoorConfig, Refused
 from quorate.services.zookeeper.commands import expire_session
 from quorate.services.zookeeper.door import ZooKeeperDoor

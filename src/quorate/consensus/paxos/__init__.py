@@ -129,8 +129,9 @@ from quorate.consensus.paxos.hard_state import generation_of, state_at
 from quorate.consensus.paxos.messages import AnyMessage
 from quorate.consensus.paxos.replica import PaxosReplica
 from quorate.consensus.records import Recovered
-from quorate.consensus.replica import ConsensusProtocol, RandomSource, Replica, ReplicaConfig
+from quorate.consensus.replica import ConsensusProtocol, Replica, ReplicaConfig
 from quorate.quorums import Flexible, Nobody, PhasedQuorum
+from quorate.random_source import RandomSource
 
 PROTOCOL = ConsensusProtocol(
     name="paxos",

@@ -18,7 +18,8 @@ from quorate.consensus.paxos.hard_state import decode_hard_state, encode_hard_st
 from quorate.consensus.paxos.messages import Accepted
 from quorate.consensus.paxos.slots import Slots
 from quorate.consensus.records import Entry, Recovered, SaveEntry, SaveState
-from quorate.consensus.replica import Effects, Message, NodeId, RandomSource, ReplicaConfig, Send
+from quorate.consensus.replica import Effects, Message, NodeId, ReplicaConfig, Send
+from quorate.random_source import RandomSource
 
 MARK_SLOTS: Final = 1024
 MARK_BYTES: Final = 1 << 20

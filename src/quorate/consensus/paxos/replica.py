@@ -37,7 +37,8 @@ from quorate.consensus.paxos.messages import (
 )
 from quorate.consensus.pre_vote import PreVoteReplica
 from quorate.consensus.records import Recovered
-from quorate.consensus.replica import NodeId, RandomSource, Receive, ReplicaConfig
+from quorate.consensus.replica import NodeId, Receive, ReplicaConfig
+from quorate.random_source import RandomSource
 
 
 class PaxosReplica(PreVoteReplica[Core]):

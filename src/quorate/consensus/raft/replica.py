@@ -31,7 +31,8 @@ from quorate.consensus.raft.messages import (
     is_sane,
 )
 from quorate.consensus.records import Recovered
-from quorate.consensus.replica import NodeId, RandomSource, Receive, ReplicaConfig
+from quorate.consensus.replica import NodeId, Receive, ReplicaConfig
+from quorate.random_source import RandomSource
 
 
 class RaftReplica(PreVoteReplica[Core]):

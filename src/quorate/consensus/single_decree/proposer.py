@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from typing import Final
 
-from quorate.consensus.replica import NodeId, RandomSource, Send
+from quorate.consensus.replica import NodeId, Send
 from quorate.consensus.single_decree.hard_state import decode_proposer, encode_proposer
 from quorate.consensus.single_decree.messages import (
     NO_BALLOT,
@@ -20,6 +20,7 @@ from quorate.consensus.single_decree.messages import (
     ToProposer,
 )
 from quorate.quorums import Majority
+from quorate.random_source import RandomSource
 
 MAX_DOUBLINGS: Final = 5
 """The bound of the back-off grows to 2**5 timeouts, in which any few rivals find room."""

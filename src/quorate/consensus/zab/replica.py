@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from quorate.consensus.base_replica import BaseReplica
 from quorate.consensus.records import Recovered
-from quorate.consensus.replica import NodeId, RandomSource, Receive, ReplicaConfig
+from quorate.consensus.replica import NodeId, Receive, ReplicaConfig
 from quorate.consensus.sanity import MAX_LEAP, STRANGERS_LEAP
 from quorate.consensus.zab.core import Core
 from quorate.consensus.zab.discovery import Discovery
@@ -41,6 +41,7 @@ from quorate.consensus.zab.messages import (
     ZabMessage,
     is_sane,
 )
+from quorate.random_source import RandomSource
 
 
 class ZabReplica(BaseReplica[Core]):

@@ -19,7 +19,7 @@ from itertools import chain, islice
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
-from quorate import __version__
+from quorate._version import __version__
 
 if TYPE_CHECKING:
     from quorate.services.zookeeper.connection import Connection

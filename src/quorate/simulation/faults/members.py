@@ -9,7 +9,7 @@ from __future__ import annotations
 from random import Random
 
 from quorate.consensus.membership import Configuration
-from quorate.node.room import CLUSTER_GROUP
+from quorate.node.protocols import CLUSTER_GROUP
 from quorate.services.cluster.commands import Add, Promote, Remove
 from quorate.simulation.cluster import SERVICE_GROUP, host_of
 from quorate.simulation.conditions import End

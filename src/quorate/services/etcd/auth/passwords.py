@@ -18,10 +18,10 @@ from typing import Any, Final, NamedTuple
 
 import bcrypt
 
-from quorate.consensus.replica import RandomSource
 from quorate.net.errors import ContainedError
 from quorate.net.grpc.calls import Call
 from quorate.net.grpc.status import Code
+from quorate.random_source import RandomSource
 from quorate.services.etcd.errors import EtcdError, Refusal
 
 MAX_BYTES: Final = 72

@@ -1,0 +1,11 @@
+"""The source of randomness that callers inject, so that a simulation can replay a run from its seed."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+
+class RandomSource(Protocol):
+    """The subset of `random.Random` that replicas, services and clients use."""
+
+    def randrange(self, start: int, stop: int) -> int: ...
