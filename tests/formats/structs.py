@@ -13,7 +13,7 @@ from quorate.consensus.paxos import messages as paxos_messages
 from quorate.consensus.raft import messages as raft_messages
 from quorate.consensus.single_decree import messages as single_decree_messages
 from quorate.consensus.zab import messages as zab_messages
-from quorate.net import handshake, secret, transfer
+from quorate.net import handshake, handshake_messages, secret, transfer
 from quorate.node import chronicle, snapshot_header, wire
 from quorate.objects import kinds as objects_kinds
 from quorate.objects import messages as objects_messages
@@ -143,7 +143,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     zab_messages.BarrierAnswer(epoch=1, asker=2, barrier_id=3, position=4),
     handshake._Frame(type="s1"),
     handshake._Preamble(wire_version=1, release="s2"),
-    handshake.Hello(
+    handshake_messages.Hello(
         wire_version=1,
         release="s2",
         cluster="s3",
@@ -152,7 +152,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         node=6,
         incarnation="s7",
         to_node=8,
-        purpose=handshake.Purpose.MESSAGES,
+        purpose=handshake_messages.Purpose.MESSAGES,
         admin="s9",
         address="s10",
         formation={11: "s12"},
@@ -163,7 +163,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         renews=False,
         format=17,
     ),
-    handshake.Welcome(
+    handshake_messages.Welcome(
         release="s1",
         cluster_id="s2",
         node=3,
@@ -176,8 +176,8 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         formats=(10, 11),
         format=12,
     ),
-    handshake.Unwelcome(reason="s1", code=handshake.RefusalCode.INCOMPATIBLE, cluster_id="s2"),
-    handshake.Portrait(
+    handshake_messages.Unwelcome(reason="s1", code=handshake_messages.RefusalCode.INCOMPATIBLE, cluster_id="s2"),
+    handshake_messages.Portrait(
         wire_version=1,
         release="s2",
         cluster="s3",

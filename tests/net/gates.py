@@ -6,7 +6,8 @@ import dataclasses
 from random import Random
 from typing import Any
 
-from quorate.net.handshake import Handshake, HandshakeRefused, LocalIdentity, NodeTls, PeerIdentity, RefusalCode
+from quorate.net.handshake import Handshake, LocalIdentity, NodeTls, PeerIdentity
+from quorate.net.handshake_messages import HandshakeRefused, RefusalCode
 from quorate.net.secret import Secret
 
 

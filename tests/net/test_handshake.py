@@ -14,21 +14,16 @@ from hypothesis import strategies as st
 from quorate._version import __version__
 from quorate.formats import NEWEST, OLDEST
 from quorate.net.connection import HANDSHAKE_FRAME_BYTES
-from quorate.net.handshake import (
+from quorate.net.handshake import WIRE_VERSION, Handshake, LocalIdentity, PeerIdentity, conclude_probe, greet
+from quorate.net.handshake_messages import (
     ANY_NODE,
-    WIRE_VERSION,
-    Handshake,
     HandshakeRefused,
     Hello,
-    LocalIdentity,
-    PeerIdentity,
     Portrait,
     Purpose,
     RefusalCode,
     Unwelcome,
     Welcome,
-    conclude_probe,
-    greet,
 )
 from quorate.storage.disk import DiskFull
 from tests.net.gates import RememberingGate, identity, incarnation

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from quorate.net.connection import Direction
-from quorate.net.handshake import RefusalCode
+from quorate.net.handshake_messages import RefusalCode
 from quorate.net.links import Links
 from quorate.net.listener import MAX_STRANGERS, PeerListener
 from quorate.net.refusals import LOG_INTERVAL_S, MAX_REMEMBERED, Refusals

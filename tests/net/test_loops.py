@@ -15,15 +15,8 @@ import uvloop
 
 from quorate._version import __version__
 from quorate.net.connection import Direction
-from quorate.net.handshake import (
-    ANY_NODE,
-    WIRE_VERSION,
-    HandshakeRefused,
-    LocalIdentity,
-    NodeTls,
-    Portrait,
-    RefusalCode,
-)
+from quorate.net.handshake import WIRE_VERSION, LocalIdentity, NodeTls
+from quorate.net.handshake_messages import ANY_NODE, HandshakeRefused, Portrait, RefusalCode
 from quorate.net.links import Links
 from quorate.net.listener import PeerListener
 from quorate.net.probe import probe

@@ -15,7 +15,7 @@ from quorate.certificates import Authority
 from quorate.net.connection import Direction
 from quorate.net.contexts import node_context, server_context
 from quorate.net.credentials import Context, Credentials
-from quorate.net.handshake import HandshakeRefused
+from quorate.net.handshake_messages import HandshakeRefused
 from quorate.net.probe import probe
 from tests.net.gates import RememberingGate, identity
 from tests.net.test_loops import HOST, Station, Work, free_ports, on_asyncio, on_uvloop

@@ -12,7 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.net.frames import FrameEncoder
-from quorate.net.handshake import ANY_NODE, Handshake, HandshakeRefused, Purpose, greet
+from quorate.net.handshake import Handshake, greet
+from quorate.net.handshake_messages import ANY_NODE, HandshakeRefused, Purpose
 from quorate.net.probe import probe
 from quorate.net.secret import AcceptingProof, Challenge, DiallingProof, Response, Secret
 from quorate.simulation.machine import Machine

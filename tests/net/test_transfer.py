@@ -12,7 +12,8 @@ import pytest
 
 from quorate.net.connection import Direction
 from quorate.net.frames import FrameEncoder
-from quorate.net.handshake import Handshake, Purpose, Welcome
+from quorate.net.handshake import Handshake
+from quorate.net.handshake_messages import Purpose, Welcome
 from quorate.net.listener import PeerListener
 from quorate.net.transfer import (
     STRANGERS_SNAPSHOT_BYTES,

@@ -11,7 +11,8 @@ import pytest
 
 from quorate.net.connection import HANDSHAKE_FRAME_BYTES, SILENCE_LIMIT_S, read_frame
 from quorate.net.frames import FrameEncoder
-from quorate.net.handshake import Purpose, RefusalCode, Unwelcome, Welcome, greet
+from quorate.net.handshake import greet
+from quorate.net.handshake_messages import Purpose, RefusalCode, Unwelcome, Welcome
 from quorate.net.listener import STRANGERS_FRAME_BYTES
 from quorate.node.wire import Batch, Forward
 from quorate.simulation.cluster import PEER_PORT, SERVICE_GROUP, host_of

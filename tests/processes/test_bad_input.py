@@ -16,7 +16,8 @@ import pytest
 
 from quorate.formats import NEWEST, OLDEST
 from quorate.net.frames import FrameEncoder
-from quorate.net.handshake import WIRE_VERSION, Hello, Purpose, Unwelcome
+from quorate.net.handshake import WIRE_VERSION
+from quorate.net.handshake_messages import Hello, Purpose, Unwelcome
 from quorate.node.addresses import Address
 from tests.processes.cluster import READY_S, Cluster, Node, eventually, pause, running
 from tests.processes.raw_client import (

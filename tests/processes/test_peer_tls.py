@@ -13,7 +13,8 @@ import pytest
 
 from quorate.certificates import Authority
 from quorate.net.frames import FrameEncoder
-from quorate.net.handshake import ANY_NODE, LocalIdentity, Purpose, greet
+from quorate.net.handshake import LocalIdentity, greet
+from quorate.net.handshake_messages import ANY_NODE, Purpose
 from quorate.node.config import TlsConfig, render_config
 from tests.processes.cluster import Cluster, Node, eventually, running
 from tests.processes.test_rolling_restart import Increments, restart, wait_for_increments

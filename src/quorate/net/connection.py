@@ -9,7 +9,7 @@ from typing import Any, Protocol, cast
 import msgspec
 
 from quorate.net.frames import HEADER_BYTES, FrameDecoder, FrameError
-from quorate.net.handshake import HandshakeRefused
+from quorate.net.handshake_messages import HandshakeRefused
 
 HANDSHAKE_FRAME_BYTES = 4096
 HANDSHAKE_TIMEOUT_S = 5.0

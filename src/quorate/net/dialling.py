@@ -12,7 +12,8 @@ import msgspec
 from quorate.net.connection import HANDSHAKE_FRAME_BYTES, HANDSHAKE_TIMEOUT_S, read_frame
 from quorate.net.credentials import Context
 from quorate.net.frames import FrameEncoder
-from quorate.net.handshake import Handshake, Hello, NodeTls, Purpose
+from quorate.net.handshake import Handshake, NodeTls
+from quorate.net.handshake_messages import Hello, Purpose
 from quorate.net.principal import Principal, principal_of
 from quorate.net.secret import DiallingProof, Opening, Response
 

@@ -18,58 +18,34 @@ is the node's to say: its `Gate` is asked each time, because members change whil
 
 from __future__ import annotations
 
-import enum
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Protocol, Self
+from typing import Final, Protocol
 
 import msgspec
 
 from quorate._version import __version__
 from quorate.formats import FIRST, NEWEST, OLDEST
 from quorate.net.credentials import Context, Credentials
+from quorate.net.handshake_messages import (
+    ANY_NODE,
+    FIRST_SERVICES,
+    HandshakeRefused,
+    Hello,
+    Portrait,
+    Purpose,
+    RefusalCode,
+    Unwelcome,
+    Welcome,
+)
 from quorate.net.principal import ANYBODY, Principal, Proof
+from quorate.net.secret import Secret
 from quorate.storage.identity import is_incarnation
-
-if TYPE_CHECKING:
-    from quorate.net.secret import Secret
 
 WIRE_VERSION: Final = 4
 """Of frames and of this handshake: it stays while a node can be asked which formats it reads."""
-FIRST_SERVICES: Final = ("zookeeper",)
-"""What nodes serve that do not say it: of a version that could serve nothing else."""
-ANY_NODE: Final = -1
-"""`to_node` of one who asks who is there, and `node` of one who is no node."""
 _ADDRESS: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,5})", re.ASCII)
-
-
-class Purpose(enum.Enum):
-    """What a connection is for; both directions of a conversation use a connection of their own."""
-
-    MESSAGES = "messages"
-    SNAPSHOT = "snapshot"
-    PROBE = "probe"
-
-
-class RefusalCode(enum.StrEnum):
-    """Why a peer is refused, for programs."""
-
-    INCOMPATIBLE = "incompatible"
-    OTHER_CLUSTER = "other-cluster"
-    OTHER_FOLDER = "other-folder"
-    """The node's id is known under another incarnation."""
-    UNKNOWN = "unknown"
-    """No member, and never was one."""
-    REMOVED = "removed"
-    MISDIRECTED = "misdirected"
-    """Another node was meant."""
-    OTHER = "other"
-
-    @classmethod
-    def _missing_(cls, value: object) -> Self:
-        """A later version may have more of them: what it says stands in the reason."""
-        return cls("other")
 
 
 class _Frame(msgspec.Struct, frozen=True):
@@ -85,90 +61,11 @@ class _Preamble(msgspec.Struct, frozen=True, tag="hello"):
     release: str = "unknown"
 
 
-class Hello(msgspec.Struct, frozen=True, tag="hello"):
-    """First frame from the dialling node."""
-
-    wire_version: int
-    release: str
-    cluster: str
-    cluster_id: str
-    """32 hexadecimal digits; empty while the node is no member yet."""
-    protocol: str
-    """Which one each group runs on: the same text on every node of a cluster."""
-    node: int
-    incarnation: str
-    to_node: int
-    purpose: Purpose
-    admin: str
-    address: str
-    """`host:port` where this node's peers reach it."""
-    formation: dict[int, str] = msgspec.field(name="formation")
-    """Every first member's incarnation, from one who took part in forming the cluster; else empty."""
-    joining: bool = False
-    """The node waits to be let into a cluster that exists: it does not help to form one."""
-    first_members: list[int] = msgspec.field(default_factory=list, name="first_members")
-    """While it helps to form one: who takes part, by its settings."""
-    services: tuple[str, ...] = FIRST_SERVICES
-    """What it serves: the same on every node of a cluster."""
-    formats: tuple[int, int] = (FIRST, FIRST)
-    """The oldest and the newest that it reads (`quorate.formats`)."""
-    renews: bool = msgspec.field(default=False, name="renews")
-    """The connection takes the place of one that stands: the sender has been there all the time."""
-    format: int = FIRST
-    """The format that the sender writes."""
-
-
-class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
-    """The accepting node agrees to talk.  Fields as in `Hello`."""
-
-    release: str
-    cluster_id: str
-    node: int
-    incarnation: str
-    admin: str
-    address: str
-    formation: dict[int, str] = msgspec.field(name="formation")
-    joining: bool = False
-    first_members: list[int] = msgspec.field(default_factory=list, name="first_members")
-    formats: tuple[int, int] = (FIRST, FIRST)
-    format: int = FIRST
-
-
-class Unwelcome(msgspec.Struct, frozen=True, tag="unwelcome"):
-    """The accepting node refuses, and why.  The defaults are for wire version 1, which had the reason only."""
-
-    reason: str
-    code: RefusalCode = RefusalCode.OTHER
-    cluster_id: str = ""
-
-
-class Portrait(msgspec.Struct, frozen=True, tag="portrait"):
-    """Who is there, for anybody who asks.  Fields as in `Hello`."""
-
-    wire_version: int
-    release: str
-    cluster: str
-    cluster_id: str
-    protocol: str
-    node: int
-    incarnation: str
-    address: str
-    services: tuple[str, ...] = FIRST_SERVICES
-
-
 _FRAME = msgspec.msgpack.Decoder(_Frame)
 _PREAMBLE = msgspec.msgpack.Decoder(_Preamble)
 _HELLO = msgspec.msgpack.Decoder(Hello)
 _ANSWER = msgspec.msgpack.Decoder(Welcome | Unwelcome)
 _PROBE_ANSWER = msgspec.msgpack.Decoder(Portrait | Unwelcome)
-
-
-class HandshakeRefused(Exception):
-    """One side does not want to talk to the other; the message says why."""
-
-    def __init__(self, reason: str, code: RefusalCode = RefusalCode.OTHER) -> None:
-        super().__init__(reason)
-        self.code = code
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,8 @@ from quorate.net.connection import HANDSHAKE_TIMEOUT_S, SILENCE_LIMIT_S, Directi
 from quorate.net.credentials import Context
 from quorate.net.dialling import NO_TLS_THERE, Introduction, tls_options, ways
 from quorate.net.frames import KEEP_ALIVE, FrameEncoder, FrameError
-from quorate.net.handshake import Handshake, HandshakeRefused, NodeTls, Purpose
+from quorate.net.handshake import Handshake, NodeTls
+from quorate.net.handshake_messages import HandshakeRefused, Purpose
 from quorate.net.principal import principal_of
 
 _log = logging.getLogger(__name__)

@@ -10,7 +10,8 @@ from typing import Any, Protocol
 from quorate.net.accepting import Make, listen
 from quorate.net.connection import HANDSHAKE_TIMEOUT_S, SILENCE_LIMIT_S, Direction, FramedConnection, LinkEvents
 from quorate.net.frames import KEEP_ALIVE, FrameEncoder
-from quorate.net.handshake import Handshake, HandshakeRefused, Hello, Portrait, Purpose, Unwelcome
+from quorate.net.handshake import Handshake
+from quorate.net.handshake_messages import HandshakeRefused, Hello, Portrait, Purpose, Unwelcome
 from quorate.net.principal import ANYBODY, principal_of
 from quorate.net.refusals import Refusals
 from quorate.net.secret import AcceptingProof, Challenge

@@ -6,7 +6,8 @@ import asyncio
 
 from quorate.net.dialling import call
 from quorate.net.frames import FrameError
-from quorate.net.handshake import ANY_NODE, Handshake, HandshakeRefused, Portrait, Purpose, conclude_probe
+from quorate.net.handshake import Handshake, conclude_probe
+from quorate.net.handshake_messages import ANY_NODE, HandshakeRefused, Portrait, Purpose
 from quorate.net.principal import principal_of
 
 

@@ -22,7 +22,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from quorate.net.handshake import ANY_NODE, HandshakeRefused
+from quorate.net.handshake_messages import ANY_NODE, HandshakeRefused
 
 NONCE_BYTES: Final = 16
 _NOT_KNOWN: Final = "it does not know this cluster's secret: give every node the same `secret`"

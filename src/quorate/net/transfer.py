@@ -26,7 +26,8 @@ import msgspec
 from quorate.net.connection import read_frame
 from quorate.net.dialling import call
 from quorate.net.frames import KEEP_ALIVE, FrameEncoder, FrameError
-from quorate.net.handshake import Handshake, HandshakeRefused, Purpose
+from quorate.net.handshake import Handshake
+from quorate.net.handshake_messages import HandshakeRefused, Purpose
 from quorate.net.listener import IncomingTransfer
 from quorate.storage.disk import File
 from quorate.storage.snapshots import CorruptSnapshot, Receiver, SnapshotInfo, Snapshots

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from quorate.consensus.replica import NodeId
-from quorate.net.handshake import HandshakeRefused
+from quorate.net.handshake_messages import HandshakeRefused
 from quorate.net.principal import Principal
 from quorate.net.probe import probe
 from quorate.node.addresses import parse_address

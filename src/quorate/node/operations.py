@@ -23,7 +23,8 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from quorate._version import __version__
-from quorate.net.handshake import HandshakeRefused, LocalIdentity, Portrait
+from quorate.net.handshake import LocalIdentity
+from quorate.net.handshake_messages import HandshakeRefused, Portrait
 from quorate.net.http1.messages import Answer, BadRequest, Stream, json_answer
 from quorate.net.probe import probe
 from quorate.node.addresses import parse_address, why_unreachable

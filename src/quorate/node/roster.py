@@ -27,7 +27,8 @@ from typing import Any, Final
 from quorate import formats
 from quorate.consensus.membership import NO_CONFIGURATION, Configuration
 from quorate.consensus.replica import NodeId
-from quorate.net.handshake import HandshakeRefused, LocalIdentity, PeerIdentity, RefusalCode
+from quorate.net.handshake import LocalIdentity, PeerIdentity
+from quorate.net.handshake_messages import HandshakeRefused, RefusalCode
 from quorate.node.addresses import NO_ADDRESS, Address, parse_address
 from quorate.node.config import NodeConfig
 from quorate.node.protocols import why_members_stay

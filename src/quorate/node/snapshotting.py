@@ -14,7 +14,8 @@ from contextlib import closing
 import msgspec
 
 from quorate.consensus.replica import Compacted, SendSnapshot, SnapshotArrived, SnapshotSent
-from quorate.net.handshake import Handshake, HandshakeRefused
+from quorate.net.handshake import Handshake
+from quorate.net.handshake_messages import HandshakeRefused
 from quorate.net.links import Links
 from quorate.net.transfer import DoubtfulSnapshot, Offer, TransferFailed, send_snapshot
 from quorate.node.decoding import decoding

@@ -14,7 +14,7 @@ from collections.abc import Collection
 import msgspec
 
 from quorate.net.frames import HEADER_BYTES
-from quorate.net.handshake import Hello
+from quorate.net.handshake_messages import Hello
 
 HOST = "127.0.0.1"
 READ_BYTES = 1 << 16
