@@ -15,12 +15,12 @@ from quorate.encoding.codec import Row
 from quorate.encoding.declarations import hints_of
 from quorate.errors import CommandError, InvalidCommand, StateMachineFailed
 from quorate.simulation.framed_client import StateMachineClient
+from quorate.simulation.own.byte_statemachine import ByteStateMachine
 from quorate.statemachine.commands import CommandCodec
 from quorate.statemachine.machine import StateMachine, is_command
 from quorate.statemachine.store import Definition, Failed
 
 if TYPE_CHECKING:
-    from quorate.simulation.own.statemachine import StateMachine as BytesMachine
     from quorate.simulation.scenario import ClientWorld
 
 M = TypeVar("M", bound=StateMachine)
@@ -46,7 +46,7 @@ class _Answer(msgspec.Struct, frozen=True, array_like=True):
     """Of an error."""
 
 
-def of_bytes(create: Callable[[], BytesMachine | StateMachine]) -> Callable[[], BytesMachine]:
+def of_bytes(create: Callable[[], ByteStateMachine | StateMachine]) -> Callable[[], ByteStateMachine]:
     """What makes state machines of bytes, whichever kind `create` makes."""
     if not isinstance(create(), StateMachine):
         return create  # type: ignore[return-value]
@@ -81,7 +81,7 @@ class _Results:
 
 
 class _OfBytes:
-    """`quorate.simulation.own.statemachine.StateMachine` over an instance of a user's class."""
+    """A `ByteStateMachine` over an instance of a user's class."""
 
     def __init__(self, definition: Definition[Any]) -> None:
         self._definition = definition

@@ -17,17 +17,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from struct import Struct
-from typing import Final, NoReturn, Protocol
+from typing import Final, NoReturn
 
 from quorate.consensus.replica import NodeId
 from quorate.formats import FIRST
 from quorate.services.interface import Service, StoreLoader
 from quorate.simulation.framed_wire import describe
+from quorate.simulation.own.byte_statemachine import ByteStateMachine
 from quorate.simulation.own.door import StateMachineDoor
 from quorate.simulation.own.replicated import of_bytes
 from quorate.simulation.store_agreement import StoreAgreement
 from quorate.simulation.violation import Violation, tell
-from quorate.statemachine.machine import StateMachine as ReplicatedClass
+from quorate.statemachine.machine import StateMachine
 
 SLICE_BYTES: Final = 1 << 16
 HEAD: Final = Struct(">QQ")
@@ -36,29 +37,6 @@ RENEW_COMMANDS: Final = 60
 """After so many commands a replica goes on with another instance."""
 SHOWN_BYTES: Final = 200
 """Of anything in the text of a violation."""
-
-
-class StateMachine(Protocol):
-    """What is replicated.
-
-    It must be deterministic: `apply` reads nothing but the state, the command and the time that it is given.  That
-    rules out `random`, `time`, `id`, and the order of a set.
-    """
-
-    def apply(self, command: bytes, time_ms: int) -> bytes:
-        """Do the command; its result.  An impossible command is a result too: an exception stops the node.
-
-        `time_ms` is Unix time in milliseconds, stamped by the leader, never lower than in an earlier call.
-        """
-        ...
-
-    def snapshot(self) -> bytes:
-        """The whole state.  Changes nothing.  Equal states give equal bytes: sort what has no order."""
-        ...
-
-    def restore(self, data: bytes) -> None:
-        """From now on the state is the one of which `data` is the snapshot, whatever it was before."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +107,7 @@ class StateMachineStore:
 
     format: Final = 1
 
-    def __init__(self, create: Callable[[], StateMachine], node: NodeId, replicas: Replicas) -> None:
+    def __init__(self, create: Callable[[], ByteStateMachine], node: NodeId, replicas: Replicas) -> None:
         self.common_format = FIRST
         self.number = 0
         """Commands applied."""
@@ -253,7 +231,7 @@ class _Loader:
 class StateMachineUnderTest:
     """`quorate.simulation.under_test.WatchedService`; one of these belongs to one run."""
 
-    def __init__(self, create: Callable[[], StateMachine | ReplicatedClass]) -> None:
+    def __init__(self, create: Callable[[], ByteStateMachine | StateMachine]) -> None:
         self.name = "statemachine"
         self._create = of_bytes(create)
         self._replicas: Replicas | None = None

@@ -16,14 +16,15 @@ from quorate.checking.models import MODELS, Model
 from quorate.simulation import report
 from quorate.simulation.campaign import Runner, Summary, summarize
 from quorate.simulation.faults import FAULTS
-from quorate.simulation.own.statemachine import StateMachine, StateMachineUnderTest
+from quorate.simulation.own.byte_statemachine import ByteStateMachine
+from quorate.simulation.own.statemachine import StateMachineUnderTest
 from quorate.simulation.plan import Outcome, Plan, problem_of
 from quorate.simulation.run import Options, draw_plan, run
 from quorate.simulation.scenario import Check, Client, Scenario, ScenarioUnderTest
 from quorate.simulation.services import SERVICES
 from quorate.simulation.shrink import Progress, shrink_on
 from quorate.simulation.under_test import WatchedService
-from quorate.statemachine.machine import StateMachine as ReplicatedClass
+from quorate.statemachine.machine import StateMachine
 
 SERVED: Final = ("zookeeper", "etcd")
 DIAGRAM_WIDTH: Final = 120
@@ -48,7 +49,7 @@ class Simulate:
         client: Client,
         *,
         finish: Client | None = None,
-        state_machine: Callable[[], StateMachine | ReplicatedClass] | None = None,
+        state_machine: Callable[[], ByteStateMachine | StateMachine] | None = None,
         service: str = "zookeeper",
         model: str | Model | None = None,
         check: Check | None = None,
@@ -114,7 +115,7 @@ def _problem_of(options: Options) -> str:
 
 
 def _served(
-    service: str, state_machine: Callable[[], StateMachine | ReplicatedClass] | None
+    service: str, state_machine: Callable[[], ByteStateMachine | StateMachine] | None
 ) -> Callable[[], WatchedService]:
     """Makes what the clients of one run talk to."""
     if state_machine is not None:
