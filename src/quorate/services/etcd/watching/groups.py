@@ -12,14 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from quorate.net.grpc.calls import Call
 from quorate.services.etcd.watching.index import RangeIndex
-from quorate.services.etcd.watching.memory import WATCH_BYTES
+from quorate.services.etcd.watching.memory import WATCH_BYTES, Account
 from quorate.services.etcd.watching.responses import watch_id_field
-
-if TYPE_CHECKING:
-    from quorate.services.etcd.watching.stream import WatchStream
 
 MOVED_AT_ONCE: Final = 2_000
 """Watches that go from one group to another: some milliseconds."""
@@ -34,6 +32,27 @@ class Subject(NamedTuple):
     wants_previous: bool
     wants_puts: bool
     wants_deletes: bool
+
+
+class StreamState:
+    """The watches of one Watch call, and the call's flow-control state."""
+
+    __slots__ = ("account", "call", "resumed", "room", "turn", "user", "waiting", "watches")
+
+    def __init__(self, call: Call, account: Account) -> None:
+        self.call: Final = call
+        self.account: Final = account
+        """Of its connection."""
+        self.watches: dict[int, Watch] = {}
+        self.waiting: dict[Watch, int] = {}
+        """Watches that go on when the client has read what was sent -> the revision from which on."""
+        self.resumed: Watch | None = None
+        """The last of those that went on."""
+        self.turn = 0
+        self.room = 0
+        """Bytes that may still be sent in turn `turn` of `Teller`."""
+        self.user = ""
+        """Whose it is.  Empty: it has no watches, or there were no users when they were created."""
 
 
 class Watch:
@@ -53,7 +72,7 @@ class Watch:
     )
 
     def __init__(
-        self, stream: WatchStream, watch_id: int, subject: Subject, start: int, may_split: bool, wants_progress: bool
+        self, stream: StreamState, watch_id: int, subject: Subject, start: int, may_split: bool, wants_progress: bool
     ) -> None:
         self.stream: Final = stream
         self.watch_id: Final = watch_id
@@ -89,7 +108,7 @@ class Group:
         self.cursor = cursor
         self.count = 0
         """Those of `joining` apart."""
-        self.streams: dict[WatchStream, int] = {}
+        self.streams: dict[StreamState, int] = {}
         """How many of a stream's watches are in it, so that nobody has to look at each whether all are."""
         self.topics: dict[Subject, Topic] = {}
         self.index: RangeIndex[Topic] = RangeIndex()
@@ -128,7 +147,7 @@ class Group:
     def is_empty(self) -> bool:
         return not self.count and not any(part.count for part in self.joining)
 
-    def has_all_of(self, stream: WatchStream) -> bool:
+    def has_all_of(self, stream: StreamState) -> bool:
         return sum(part.streams.get(stream, 0) for part in self.parts()) == len(stream.watches)
 
     def some(self, max_watches: int) -> list[Watch]:

@@ -20,11 +20,10 @@ from quorate.services.etcd.long_reads import MAX_BODY_BYTES
 from quorate.services.etcd.options import EtcdOptions
 from quorate.services.etcd.store import Compacted, Store
 from quorate.services.etcd.versions import Version
-from quorate.services.etcd.watching.groups import Group, Subject, Topic, Watch
+from quorate.services.etcd.watching.groups import Group, StreamState, Subject, Topic, Watch
 from quorate.services.etcd.watching.index import NO_END, SINGLE
 from quorate.services.etcd.watching.news import Event
 from quorate.services.etcd.watching.responses import encode_event
-from quorate.services.etcd.watching.stream import WatchStream
 from quorate.services.etcd.watching.telling import Bulletin, DeferredBulletin, Teller, first_response
 
 GATHERED_STEPS: Final = 4
@@ -172,7 +171,7 @@ class Masses:
 
         Clients that read are waited for, but not for long.  The other watches leave the group and resume at `cursor`.
         """
-        left: dict[WatchStream, list[Watch]] = {}
+        left: dict[StreamState, list[Watch]] = {}
         for watch in topic.watches:
             left.setdefault(watch.stream, []).append(watch)
         bulletin: Bulletin | DeferredBulletin | None = None

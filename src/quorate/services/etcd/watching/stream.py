@@ -5,19 +5,16 @@ Source of what is answered: etcd 3.4's `etcdserver/api/v3rpc/watch.go` and `mvcc
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from google.protobuf.message import DecodeError
 
 from quorate.net.grpc.calls import Call
 from quorate.net.grpc.status import Code
 from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.watching.groups import Subject, Watch
+from quorate.services.etcd.watching.groups import StreamState, Subject, Watch
 from quorate.services.etcd.watching.index import NO_END, SINGLE
-
-if TYPE_CHECKING:
-    from quorate.services.etcd.watching.memory import Account
-    from quorate.services.etcd.watching.watches import Watching
+from quorate.services.etcd.watching.memory import Account
 
 RANGE_IS_EMPTY: Final = "mvcc: watcher range is empty"
 _NOPUT: Final = pb.WatchCreateRequest.NOPUT
@@ -25,38 +22,37 @@ _NODELETE: Final = pb.WatchCreateRequest.NODELETE
 ID_IS_TAKEN: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 
 
-class WatchStream:
-    """The watches of one call, by id, and what they wait for."""
+class WatchRequestHandler(Protocol):
+    """Receives the decoded requests and the flow-control events of watch streams.  `Watching` implements it."""
 
-    __slots__ = (
-        "_next_id",
-        "_watching",
-        "account",
-        "call",
-        "resumed",
-        "room",
-        "turn",
-        "user",
-        "waiting",
-        "watches",
-    )
+    def why_denied(self, stream: StreamState, key: bytes, end: bytes) -> str | None:
+        """Return why the stream's client may not watch this key range, or None if it may."""
+        ...
 
-    def __init__(self, watching: Watching, call: Call, account: Account) -> None:
+    def create(
+        self, stream: StreamState, watch_id: int, subject: Subject, start: int, may_split: bool, wants_progress: bool
+    ) -> None: ...
+
+    def refuse(self, stream: StreamState, reason: str) -> None: ...
+
+    def cancel(self, watch: Watch) -> None: ...
+
+    def request_progress(self, stream: StreamState) -> None: ...
+
+    def resume(self, stream: StreamState) -> None: ...
+
+    def close(self, stream: StreamState) -> None: ...
+
+
+class WatchStream(StreamState):
+    """Decodes and validates the requests of one Watch call, and assigns watch ids."""
+
+    __slots__ = ("_next_id", "_watching")
+
+    def __init__(self, watching: WatchRequestHandler, call: Call, account: Account) -> None:
+        super().__init__(call, account)
         self._watching = watching
-        self.call: Final = call
-        self.account: Final = account
-        """Of its connection."""
-        self.watches: dict[int, Watch] = {}
-        self.waiting: dict[Watch, int] = {}
-        """Watches that go on when the client has read what was sent -> the revision from which on."""
-        self.resumed: Watch | None = None
-        """The last of those that went on."""
-        self.turn = 0
-        self.room = 0
-        """Bytes that may still be sent in turn `turn` of `Teller`."""
         self._next_id = 0
-        self.user = ""
-        """Whose it is.  Empty: it has no watches, or there were no users when they were created."""
 
     # --- quorate.net.grpc.calls.StreamHandler ---
 

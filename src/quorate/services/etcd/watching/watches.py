@@ -41,7 +41,7 @@ from quorate.services.etcd.options import EtcdOptions
 from quorate.services.etcd.store import Store
 from quorate.services.etcd.unsent_responses import UnsentResponses
 from quorate.services.etcd.watching import responses, telling
-from quorate.services.etcd.watching.groups import Group, Subject, Watch
+from quorate.services.etcd.watching.groups import Group, StreamState, Subject, Watch
 from quorate.services.etcd.watching.laggards import Laggards, common_start
 from quorate.services.etcd.watching.masses import Masses
 from quorate.services.etcd.watching.memory import STREAM_BYTES, Memory
@@ -78,26 +78,26 @@ class Watching:
         self._memory = Memory()
         self._synced = Group(store.revision + 1)
         self._laggards = Laggards()
-        self._streams: dict[WatchStream, None] = {}
+        self._streams: dict[StreamState, None] = {}
         self._count = 0
         self._compacted_revision = store.compacted_revision
         self._now_ms = 0
         self._progress: dict[Watch, int] = {}
         """Watches that want to be told of progress, and when; the earliest first."""
-        self._awaiting_progress: dict[WatchStream, None] = {}
+        self._awaiting_progress: dict[StreamState, None] = {}
         """Streams whose clients asked for progress and were not answered yet."""
-        self._just_asked: dict[WatchStream, None] = {}
+        self._just_asked: dict[StreamState, None] = {}
         """Those of them that asked in this turn of the loop; at its end they are looked at."""
 
         # What goes on in later turns of the loop.
         self._step_is_due = False
         self._mass: tuple[Group, Iterator[None]] | None = None
         """A group that `_masses` is telling."""
-        self._resuming: dict[WatchStream, None] = {}
+        self._resuming: dict[StreamState, None] = {}
         """Streams whose clients have read, and that have watches waiting."""
         self._overtaken: deque[Group] = deque()
         """By a compaction."""
-        self._ended: dict[WatchStream, None] = {}
+        self._ended: dict[StreamState, None] = {}
         """Streams that are over, with watches that are yet to be forgotten."""
         self._room_to_forget = options.watch_step
         """Watches, in this turn."""
@@ -180,7 +180,7 @@ class Watching:
     # --- what streams say ---
 
     def create(
-        self, stream: WatchStream, watch_id: int, subject: Subject, start: int, may_split: bool, wants_progress: bool
+        self, stream: StreamState, watch_id: int, subject: Subject, start: int, may_split: bool, wants_progress: bool
     ) -> None:
         """`start` 0 is from now on; a negative one is as good as compacted where nothing was, as in etcd."""
         store = self._store
@@ -207,7 +207,7 @@ class Watching:
         else:
             self._go_on(watch, max(common_start(watch.start, self._synced.cursor), store.compacted_revision))
 
-    def why_denied(self, stream: WatchStream, key: bytes, end: bytes) -> str | None:
+    def why_denied(self, stream: StreamState, key: bytes, end: bytes) -> str | None:
         """None where its client may watch these keys."""
         try:
             limits = self._callers.limits(stream.call)
@@ -241,7 +241,7 @@ class Watching:
                 if watch.watch_id in stream.watches and not rights.may_read(watch.subject.key, watch.subject.end):
                     self._end(watch, rights.key_error.reason)
 
-    def refuse(self, stream: WatchStream, reason: str) -> None:
+    def refuse(self, stream: StreamState, reason: str) -> None:
         stream.call.send(responses.refused(self._header.write(self._store.revision), reason))
 
     def cancel(self, watch: Watch) -> None:
@@ -250,7 +250,7 @@ class Watching:
         stream.call.send(responses.canceled(self._header.write(self._store.revision), watch.watch_id))
         self.answer_progress(stream)
 
-    def close(self, stream: WatchStream) -> None:
+    def close(self, stream: StreamState) -> None:
         if self._streams.pop(stream, self) is self:
             return  # It was refused.
         self._awaiting_progress.pop(stream, None)
@@ -259,14 +259,14 @@ class Watching:
         self._ended[stream] = None
         self._forget_ended()
 
-    def resume(self, stream: WatchStream) -> None:
+    def resume(self, stream: StreamState) -> None:
         """The client has read what was sent.  Its watches go on."""
         if stream.waiting:
             self._resuming[stream] = None
             self._schedule()
         self.answer_progress(stream)
 
-    def request_progress(self, stream: WatchStream) -> None:
+    def request_progress(self, stream: StreamState) -> None:
         """However many come in one turn of the loop, they cost one answer."""
         self._awaiting_progress[stream] = None
         if not self._just_asked:
@@ -278,7 +278,7 @@ class Watching:
         for stream in asked:
             self.answer_progress(stream)
 
-    def answer_progress(self, stream: WatchStream) -> None:
+    def answer_progress(self, stream: StreamState) -> None:
         """If it was asked for, and all watches of the stream are up to date."""
         if stream not in self._awaiting_progress or stream.call.unsent_bytes() > telling.LOW_WATER_BYTES:
             return
