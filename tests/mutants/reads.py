@@ -114,7 +114,7 @@ MUTANTS: Final = (
         (
             Change(
                 _CONNECTION,
-                "self.door.group.barrier(partial(self._finish_sync, xid, body))",
+                "self.context.group.barrier(partial(self._finish_sync, xid, body))",
                 "self._finish_sync(xid, body, True)",
             ),
         ),

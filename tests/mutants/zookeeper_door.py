@@ -9,6 +9,7 @@ from tests.mutants.mutant import Change, Mutant
 _CLOCK: Final = "quorate.services.keepalive.clock"
 _CONNECTION: Final = "quorate.services.zookeeper.connection"
 _DOOR: Final = "quorate.services.zookeeper.door"
+_SESSIONS: Final = "quorate.services.zookeeper.session_manager"
 _WATCHES: Final = "quorate.services.zookeeper.watches"
 
 MUTANTS: Final = (
@@ -20,12 +21,12 @@ MUTANTS: Final = (
                 _DOOR,
                 """                        connection.out.append(frame)
                         self.counters.events += 1
-                        self.schedule(connection)
+                        self.scheduler.schedule(connection)
 """,
                 """                        asyncio.get_running_loop().call_later(
                             0.02,
                             lambda late=connection, event=frame: (
-                                late.is_served() and (late.out.append(event), self.schedule(late))
+                                late.is_served() and (late.out.append(event), self.scheduler.schedule(late))
                             ),
                         )
                         self.counters.events += 1
@@ -68,7 +69,7 @@ MUTANTS: Final = (
         (
             Change(
                 _DOOR,
-                """        self._close_for(
+                """        self.connections.abort(
             self.connections, "the store was replaced by a snapshot, and their watches have missed what it holds"
         )
 """,
@@ -91,7 +92,7 @@ MUTANTS: Final = (
         "a session lives as long as its client pings: pings through a follower are confirmed, and not counted",
         (
             Change(
-                _DOOR,
+                _SESSIONS,
                 "refused = [session for session in sessions if not self._clock.touch(session, now_ms)]",
                 "refused: list[int] = []",
             ),
@@ -100,7 +101,7 @@ MUTANTS: Final = (
     Mutant(
         "reconnected_session_expired_from_queue",
         "an acknowledged reconnection restarts the timeout: a session that was already queued for expiry still expires",
-        (Change(_DOOR, "if not clock.is_ending(session):", "if False:"),),
+        (Change(_SESSIONS, "if not clock.is_ending(session):", "if False:"),),
     ),
     Mutant(
         "read_changes_store",

@@ -54,7 +54,7 @@ def observed_zookeeper(agreement: StoreAgreement, node: NodeId) -> Service:
 
 def _create_door(store: Store, group: Group, config: DoorConfig) -> ZooKeeperDoor:
     door = ZooKeeperDoor(store, group, config, SESSION_TIMEOUTS)
-    door.expired_in_tick = EXPIRED_IN_TICK
+    door.sessions.expired_in_tick = EXPIRED_IN_TICK
     door.containers.round_ms = CONTAINER_ROUND_MS
     return door
 

@@ -7,7 +7,6 @@ import asyncio
 import pytest
 
 from quorate.services.zookeeper.connection import TURN_BYTES, Connection
-from quorate.services.zookeeper.door import EXPIRED_IN_TICK, RESUMED_BYTES
 from quorate.services.zookeeper.jute import Reader, pack_buffer, pack_strings
 from quorate.services.zookeeper.long_work import NAMES_AT_ONCE
 from quorate.services.zookeeper.protocol import (
@@ -27,6 +26,8 @@ from quorate.services.zookeeper.protocol import (
     pack_multi,
 )
 from quorate.services.zookeeper.requests import IDENTITIES_MOST, MULTI_READ_PARTS_MOST
+from quorate.services.zookeeper.scheduler import RESUMED_BYTES
+from quorate.services.zookeeper.session_manager import EXPIRED_IN_TICK
 from tests.services.zookeeper.harness import Cluster, Node, on_simulated_loop
 from tests.services.zookeeper.raw import Raw
 
@@ -51,7 +52,7 @@ def test_a_long_list_of_children_is_packed_once_and_is_of_the_moment_in_which_it
             names = await create_children(clients[0], b"/p", 3 * NAMES_AT_ONCE)
             for raw in clients:
                 raw.send(2, Op.GET_CHILDREN2, read(b"/p", True))
-            lists = cluster.nodes[1].door.child_lists._lists
+            lists = cluster.nodes[1].door.context.child_lists._lists
             while not lists:  # noqa: ASYNC110 - the next write is to come while the list is being packed
                 await asyncio.sleep(0)
             clients[0].send_create(3, b"/p/later")
@@ -174,7 +175,7 @@ def test_who_does_not_read_is_closed_where_too_much_waits_for_all() -> None:
     async def scenario() -> None:
         async with Cluster() as cluster:
             door = cluster.nodes[1].door
-            door.unsent.most_bytes = 5_000_000
+            door.context.unsent.most_bytes = 5_000_000
             writing = await Raw.open(cluster.endpoints[0])
             await writing.call(1, Op.CREATE, Create(b"/big", bytes(1_000_000)).encode())
             lazy = [await Raw.open(cluster.endpoints[0]) for _ in range(10)]
@@ -198,7 +199,7 @@ def test_who_brings_much_that_is_not_done_is_closed_where_it_is_too_much_of_all(
     async def scenario() -> None:
         async with Cluster() as cluster:
             door = cluster.nodes[1].door
-            door.unsent.most_bytes = 2_500_000
+            door.context.unsent.most_bytes = 2_500_000
             writing = await Raw.open(cluster.endpoints[0])
             assert (await writing.call(1, Op.CREATE, Create(b"/big", b"").encode()))[0] == 0
             frame = pack_buffer(REQUEST_HEADER.pack(1, Op.SET_DATA) + SetData(b"/big", bytes(1_000_000)).encode())
@@ -213,7 +214,7 @@ def test_who_brings_much_that_is_not_done_is_closed_where_it_is_too_much_of_all(
             for raw in clients[2:]:
                 raw.send_bytes(frame[int(part * len(frame)) :])
                 assert (await raw.reply())[0] == 1
-            assert door.unsent._total_bytes == 0
+            assert door.context.unsent._total_bytes == 0
 
     on_simulated_loop(scenario)
 
@@ -270,14 +271,14 @@ def test_clients_that_ask_for_much_take_turns() -> None:
             clients = [await Raw.open(cluster.endpoints[0]) for _ in range(20)]
             await clients[0].call(1, Op.CREATE, Create(b"/big", bytes(200_000)).encode())
             most = 0
-            turn = door._turn
+            turn = door.scheduler.run
 
             def watched_turn() -> None:
                 nonlocal most
                 turn()
-                most = max(most, door.made_bytes)
+                most = max(most, door.scheduler.made_bytes)
 
-            door._turn = watched_turn  # type: ignore[method-assign]
+            door.scheduler.run = watched_turn  # type: ignore[method-assign]
             cluster.hold()
             for raw in clients:
                 raw.cork()

@@ -193,8 +193,8 @@ def test_what_waits_for_a_long_command_does_not_keep_the_loop_busy() -> None:
             assert await writing.is_silent()
             turns: list[None] = []
             door = cluster.nodes[1].door
-            turn = door._turn
-            door._turn = lambda: (turns.append(None), turn())[1]  # type: ignore[func-returns-value, method-assign]
+            turn = door.scheduler.run
+            door.scheduler.run = lambda: (turns.append(None), turn())[1]  # type: ignore[func-returns-value, method-assign]
             leaving.close()
             assert await writing.is_silent() and len(turns) < 10
             cluster.release()

@@ -23,22 +23,20 @@ import enum
 from collections import deque
 from functools import partial
 from struct import Struct
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, Protocol, cast
 
 from quorate.net.containment import report_contained
 from quorate.net.principal import ANYBODY, OBSERVER_DENIED, principal_of
 from quorate.services.interface import LARGE_COMMAND_BYTES
 from quorate.services.steps import Steps
-from quorate.services.zookeeper import four_letter
 from quorate.services.zookeeper.commands import COMMAND_HEADER
+from quorate.services.zookeeper.context import ServerContext
 from quorate.services.zookeeper.errors import ErrorCode
 from quorate.services.zookeeper.jute import JuteError, Reader
 from quorate.services.zookeeper.protocol import PING_XID, ConnectRequest, ConnectResponse
 from quorate.services.zookeeper.requests import FORWARDED, LOCAL, LongReply, RequestFailed
+from quorate.services.zookeeper.scheduler import Scheduler
 from quorate.services.zookeeper.tree import NotYet
-
-if TYPE_CHECKING:
-    from quorate.services.zookeeper.door import ZooKeeperDoor
 
 FRAME_HEAD: Final = Struct(">iii")
 """Length, xid, operation."""
@@ -104,15 +102,38 @@ class Write:
         """Set where the outcome was known before that of an earlier write of the connection."""
 
 
+class ConnectionHost(Protocol):
+    """The callbacks through which a connection reports events to the frontend. Ordinary requests need none of them."""
+
+    def connection_made(self, connection: Connection) -> None:
+        """Register a new connection."""
+
+    def connection_lost(self, connection: Connection) -> None:
+        """Release the resources of a closed connection."""
+
+    def leaving(self, connection: Connection) -> None:
+        """Abort this connection unless it closes by itself soon."""
+
+    def open_session(self, connection: Connection, request: ConnectRequest) -> None:
+        """Create or attach the session that a connect request asks for."""
+
+    def defer_large_write(self, command: bytes, write: Write) -> None:
+        """Queue a write behind the large writes that are in flight."""
+
+    def answer_word(self, word: bytes) -> bytes | None:
+        """Return the response to a four-letter command, or None if `word` is not one."""
+
+
 class Connection(asyncio.Protocol):
     """See the module.  The door owns all of them and is the only caller besides the transport."""
 
     __slots__ = (
         "backlog",
-        "door",
+        "context",
         "generation",
         "has_large",
         "held_bytes",
+        "host",
         "identities",
         "in_flight",
         "needed_bytes",
@@ -125,6 +146,7 @@ class Connection(asyncio.Protocol):
         "queued",
         "reading",
         "received",
+        "scheduler",
         "session",
         "stalled",
         "timeout_ms",
@@ -136,8 +158,10 @@ class Connection(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, door: ZooKeeperDoor) -> None:
-        self.door = door
+    def __init__(self, context: ServerContext[Connection], scheduler: Scheduler, host: ConnectionHost) -> None:
+        self.context = context
+        self.scheduler = scheduler
+        self.host = host
         self.phase = Phase.HANDSHAKE
         self.peer = ""
         self.principal = ANYBODY
@@ -164,7 +188,7 @@ class Connection(asyncio.Protocol):
         self.unsent_bytes = 0
         """Replies that it does not read now ..."""
         self.held_bytes = 0
-        """... and what it has brought, if that is much: both are counted in `door.unsent`."""
+        """... and what it has brought, if that is much: both are counted in `context.unsent`."""
         self.pings = 0
         self.received = 0
         self.identities: dict[tuple[bytes, bytes], None] = {}
@@ -177,7 +201,7 @@ class Connection(asyncio.Protocol):
         self.principal = principal_of(transport)
         peer = transport.get_extra_info("peername")
         self.peer = f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) and len(peer) >= 2 else str(peer)
-        self.door.connection_made(self)
+        self.host.connection_made(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self.phase is not Phase.CLOSED:
@@ -185,11 +209,11 @@ class Connection(asyncio.Protocol):
             self.in_flight.clear()
             self.backlog.clear()
             self.out.clear()
-            self.door.turns.forget(self)
-            self.door.connection_lost(self)
+            self.context.turns.forget(self)
+            self.host.connection_lost(self)
 
     def eof_received(self) -> bool:
-        return self.door.turns.close_soon(self.transport)
+        return self.context.turns.close_soon(self.transport)
 
     def pause_writing(self) -> None:
         self.unread_bytes = self.transport.get_write_buffer_size()
@@ -206,15 +230,15 @@ class Connection(asyncio.Protocol):
 
     def _account(self, unsent_bytes: int, held_bytes: int) -> None:
         self.unsent_bytes, self.held_bytes = unsent_bytes, held_bytes
-        self.door.unsent.note(self, unsent_bytes + held_bytes)
+        self.context.unsent.note(self, unsent_bytes + held_bytes)
 
     def data_received(self, data: bytes) -> None:
-        if self.door.turns.admit(self, data):
+        if self.context.turns.admit(self, data):
             self.serve(data)
 
     def serve(self, data: bytes) -> None:
         if self.session:
-            self.door.touches.heard[self.session] = None
+            self.context.touches.heard[self.session] = None
         backlog = self.backlog
         if backlog or self.stalled:
             backlog += data
@@ -254,11 +278,12 @@ class Connection(asyncio.Protocol):
         if len(data) < 4:
             return 0
         word = data[:4]
-        if word in four_letter.WORDS:
-            self.door.answer_word(self, word)
+        if (answer := self.host.answer_word(word)) is not None:
+            self.out.append(answer)
+            self.close()
             return 4
         if self.principal.is_observer:
-            if (audit := self.door.config.audit) is not None:
+            if (audit := self.context.config.audit) is not None:
                 audit.refuse("zookeeper", self.principal, self.peer, "connect", OBSERVER_DENIED)
             self.fail("observer", f"may not open a session: {OBSERVER_DENIED}")
             return 0
@@ -280,17 +305,17 @@ class Connection(asyncio.Protocol):
         self.needed_bytes = 0
         self.phase = Phase.OPENING
         self.stalled |= Stall.BARRIER
-        self.door.open_session(self, request)
+        self.host.open_session(self, request)
         return 4 + length
 
     def _serve(self, data: bytes) -> int:
         """Act on the requests in `data`; returns where it stopped.  The hot path: getData and writes stay inline."""
-        door = self.door
-        find = door.store.tree.read
-        zxid = door.store.zxid
-        in_flight, pipeline = self.in_flight, door.pipeline
+        context = self.context
+        find = context.store.tree.read
+        zxid = context.store.zxid
+        in_flight, pipeline = self.in_flight, context.pipeline
         push = self.out.append
-        max_frame_bytes = door.config.max_frame_bytes
+        max_frame_bytes = context.config.max_frame_bytes
         head_of = FRAME_HEAD.unpack_from
         head_and_length_of = FRAME_HEAD_AND_LENGTH.unpack_from
         size = len(data)
@@ -319,7 +344,7 @@ class Connection(asyncio.Protocol):
                     push(REPLY_HEAD.pack(16, xid, zxid, -101))
                     made_bytes += 20
                 else:
-                    if data[end - 1] and not door.watches.watch_data(data[at + 16 : end - 1], self):
+                    if data[end - 1] and not context.watches.watch_data(data[at + 16 : end - 1], self):
                         self.reply(xid, ErrorCode.THROTTLED_OP)
                     else:
                         content = znode.data_buffer
@@ -329,13 +354,14 @@ class Connection(asyncio.Protocol):
                         push(znode.stat)
                         made_bytes += reply_bytes
             elif op in FORWARDED:
-                if len(in_flight) >= pipeline.min_in_flight and not pipeline.has_room(len(in_flight), door.commands):
+                pending = len(in_flight)
+                if pending >= pipeline.min_in_flight and not pipeline.has_room(pending, pipeline.commands):
                     self.stalled |= Stall.BEHIND_WRITES
                     break
                 write = Write(self, xid)
                 in_flight.append(write)
-                door.commands.append(self.prefix + data[at + 8 : end])
-                door.waiters.append(write)
+                pipeline.commands.append(self.prefix + data[at + 8 : end])
+                pipeline.waiters.append(write)
                 if op == -11 or length >= LARGE_COMMAND_BYTES or (op == 14 and not pipeline.reserve_multi(length)):
                     self._stop_behind(write, op)
             elif op == 11:
@@ -356,11 +382,11 @@ class Connection(asyncio.Protocol):
                 self.stalled |= Stall.MORE
                 break
         self.has_large |= made_bytes > count * LARGE_BYTES
-        door.made_bytes += made_bytes + count * REQUEST_CHARGE_BYTES
+        self.scheduler.made_bytes += made_bytes + count * REQUEST_CHARGE_BYTES
         self.received += count
-        door.counters.requests += count
+        context.counters.requests += count
         if not self.queued:
-            door.schedule(self)
+            self.scheduler.schedule(self)
         return at
 
     def _stop_behind(self, write: Write, op: int) -> None:
@@ -369,15 +395,15 @@ class Connection(asyncio.Protocol):
             self.stalled |= Stall.ENDING
             return
         self.stalled |= Stall.BEHIND_WRITES
-        command = self.door.commands.pop()
-        self.door.waiters.pop()
-        self.door.large_writes.add(command, write)
+        command = self.context.pipeline.commands.pop()
+        self.context.pipeline.waiters.pop()
+        self.host.defer_large_write(command, write)
         self._account(self.unsent_bytes, len(command))
 
     def _ping(self) -> None:
         self.pings += 1
-        self.door.touches.ping(self.session)
-        if self.pings > self.door.config.max_requests_in_flight:
+        self.context.touches.ping(self.session)
+        if self.pings > self.context.config.max_requests_in_flight:
             self.stalled |= Stall.ENDING
             self.fail("pings", f"sent {self.pings} pings and waited for no answer")
 
@@ -389,8 +415,8 @@ class Connection(asyncio.Protocol):
         length = int.from_bytes(data[at : at + 4], "big", signed=True)
         if length < 8:
             self.fail("frame", f"sent a frame of {length} bytes: a request has at least 8")
-        elif length > self.door.config.max_frame_bytes:
-            self.fail("frame", f"sent a frame of {length} bytes: the limit is {self.door.config.max_frame_bytes}")
+        elif length > self.context.config.max_frame_bytes:
+            self.fail("frame", f"sent a frame of {length} bytes: the limit is {self.context.config.max_frame_bytes}")
         else:
             self.needed_bytes = 4 + length
 
@@ -398,7 +424,7 @@ class Connection(asyncio.Protocol):
         """A request off the hot path, with no write of this connection in flight.  Returns the bytes of its reply."""
         handler = LOCAL.get(op)
         if handler is None:
-            self.door.log_once("operation", "%s asked for operation %d, which is not supported", self.peer, op)
+            self.context.log_once("operation", "%s asked for operation %d, which is not supported", self.peer, op)
             return self.reply(xid, ErrorCode.UNIMPLEMENTED)
         try:
             body = handler(self, xid, Reader(record))
@@ -408,7 +434,7 @@ class Connection(asyncio.Protocol):
             self._wait_for_change()
             return 0
         except JuteError as error:
-            self.door.log_once("record", "%s sent a record of operation %d that is none: %s", self.peer, op, error)
+            self.context.log_once("record", "%s sent a record of operation %d that is none: %s", self.peer, op, error)
             return self.reply(xid, ErrorCode.MARSHALLING_ERROR)
         if isinstance(body, bytes):
             return self.reply(xid, ErrorCode.OK, body)
@@ -416,7 +442,7 @@ class Connection(asyncio.Protocol):
             self.stalled |= Stall.ANSWERING
             place = len(self.out)
             self.out.append(b"")
-            self.door.begin(self._answer_in_steps(xid, self.door.store.zxid, place, body))
+            self.scheduler.begin(self._answer_in_steps(xid, self.context.store.zxid, place, body))
             if not self.stalled & Stall.ANSWERING:
                 # There at once: others have asked for the same.
                 return sum(map(len, self.out[place:]))
@@ -434,7 +460,7 @@ class Connection(asyncio.Protocol):
                 self.out[place : place + 1] = (ahead, REPLY_HEAD.pack(size, xid, zxid, ErrorCode.OK), *record)
                 self.has_large |= size >= LARGE_BYTES
         self.unstall(Stall.ANSWERING)
-        self.door.schedule(self)
+        self.scheduler.schedule(self)
 
     def _refuse(self, data: bytes) -> int:
         """The session has moved to another connection: say so to the next request, in its turn, and close."""
@@ -454,17 +480,17 @@ class Connection(asyncio.Protocol):
         connection no longer sends any, so it must not show one.
         """
         self.out.append(REPLY_HEAD.pack(REPLY_HEADER_BYTES, xid, 0, ErrorCode.SESSION_MOVED))
-        self.door.schedule(self)
+        self.scheduler.schedule(self)
         self.close()
 
     # --- replies -------------------------------------------------------------------------
 
     def reply(self, xid: int, code: int, body: bytes = b"") -> int:
         """Queue a reply that shows the store as it is now.  Returns its size in bytes."""
-        self.out.append(REPLY_HEAD.pack(REPLY_HEADER_BYTES + len(body), xid, self.door.store.zxid, code))
+        self.out.append(REPLY_HEAD.pack(REPLY_HEADER_BYTES + len(body), xid, self.context.store.zxid, code))
         self.out.append(body)
         self.has_large |= len(body) >= LARGE_BYTES
-        self.door.schedule(self)
+        self.scheduler.schedule(self)
         return REPLY_HEADER_BYTES + 4 + len(body)
 
     def reply_pings(self) -> None:
@@ -476,7 +502,7 @@ class Connection(asyncio.Protocol):
     def sync(self, xid: int, body: bytes) -> None:
         """Nothing behind a sync is looked at before the group's barrier is passed."""
         self.stalled |= Stall.BARRIER
-        self.door.group.barrier(partial(self._finish_sync, xid, body))
+        self.context.group.barrier(partial(self._finish_sync, xid, body))
 
     def _finish_sync(self, xid: int, body: bytes, passed: bool) -> None:
         if self.phase is Phase.MOVED:
@@ -492,7 +518,7 @@ class Connection(asyncio.Protocol):
         # A connection that gets no events any more shows no zxid either (`_say_moved`).  Nor does a reply that
         # waits: the replies before it will show a higher one, and clients remember the last that they were shown.
         waits = bool(self.in_flight) and self.in_flight[0] is not write
-        zxid = 0 if waits or self.phase is Phase.MOVED else self.door.store.zxid
+        zxid = 0 if waits or self.phase is Phase.MOVED else self.context.store.zxid
         write.reply = REPLY_HEAD.pack(REPLY_HEADER_BYTES, write.xid, zxid, code)
         self.finish_ready()
 
@@ -504,7 +530,7 @@ class Connection(asyncio.Protocol):
             in_flight.popleft()
         if not in_flight:
             self.unstall(Stall.BEHIND_WRITES)
-        self.door.schedule(self)
+        self.scheduler.schedule(self)
 
     # --- the session -----------------------------------------------------------------------
 
@@ -526,14 +552,14 @@ class Connection(asyncio.Protocol):
     def _greet(self, response: ConnectResponse) -> None:
         frame = response.encode()
         self.out += (len(frame).to_bytes(4, "big"), frame)
-        self.door.schedule(self)
+        self.scheduler.schedule(self)
 
     def moved(self) -> None:
         """The session was attached through another connection: writes under way get their results, no more."""
         if self.phase is Phase.OPEN:
             self.phase = Phase.MOVED
             self.session = 0
-            self.door.leaving(self)
+            self.host.leaving(self)
 
     # --- stalling ----------------------------------------------------------------------------
 
@@ -546,12 +572,12 @@ class Connection(asyncio.Protocol):
         if self.stalled & why:
             self.stalled &= ~why
             if not self.stalled:
-                self.door.resumable.append(self)
-                self.door.schedule(self)
+                self.scheduler.resumable.append(self)
+                self.scheduler.schedule(self)
 
     def _wait_for_change(self) -> None:
         self.stalled |= Stall.CHANGING
-        self.door.after_change.append(self._read_on)
+        self.scheduler.after_change.append(self._read_on)
 
     def _read_on(self) -> None:
         self.stalled &= ~Stall.CHANGING
@@ -576,7 +602,7 @@ class Connection(asyncio.Protocol):
             if len(self.backlog) >= max(self.needed_bytes, 1) and not self.stalled and self.is_served():
                 # Others have their turn first.
                 self.stalled |= Stall.MORE
-                self.door.schedule(self)
+                self.scheduler.schedule(self)
         self.adjust_reading()
 
     def adjust_reading(self) -> None:
@@ -604,7 +630,7 @@ class Connection(asyncio.Protocol):
         if out:
             transport = self.transport
             if self.stalled & Stall.UNREAD and transport.get_write_buffer_size() < self.unsent_bytes:
-                # The client is reading, only slower than its events arrive. `door.unsent` still bounds the backlog.
+                # The client is reading, only slower than its events arrive. `context.unsent` still bounds the backlog.
                 self.unread_bytes = transport.get_write_buffer_size()
             if self.has_large:
                 self.has_large = False
@@ -615,7 +641,7 @@ class Connection(asyncio.Protocol):
             if self.stalled & Stall.UNREAD:
                 unread_bytes = transport.get_write_buffer_size()
                 self._account(unread_bytes, self.held_bytes)
-                if unread_bytes - self.unread_bytes > self.door.config.max_unread_bytes:
+                if unread_bytes - self.unread_bytes > self.context.config.max_unread_bytes:
                     self.fail("unread", f"has not read {unread_bytes} bytes of replies")
         if self.phase is Phase.CLOSING:
             self.transport.close()
@@ -626,13 +652,13 @@ class Connection(asyncio.Protocol):
         """Close once the replies made so far are written."""
         if self.is_served():
             self.phase = Phase.CLOSING
-            self.door.leaving(self)
-            self.door.schedule(self)
+            self.host.leaving(self)
+            self.scheduler.schedule(self)
 
     def fail(self, kind: str, what: str) -> None:
         """The client did what it must not, or cannot be served: log it and close at once, replies or not."""
         if self.phase is not Phase.CLOSED:
-            self.door.log_once(kind, "closing %s: it %s", self.peer, what)
+            self.context.log_once(kind, "closing %s: it %s", self.peer, what)
             self.abort()
 
     def abort(self) -> None:

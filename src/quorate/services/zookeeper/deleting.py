@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from quorate.services.showcase import HOLDER_CHANGED
 from quorate.services.zookeeper.connection import Connection
 from quorate.services.zookeeper.errors import ErrorCode
 from quorate.services.zookeeper.jute import pack_buffer
 from quorate.services.zookeeper.protocol import PASSWORD_BYTES, ConnectRequest, Op
-
-if TYPE_CHECKING:
-    from quorate.services.zookeeper.door import ZooKeeperDoor
+from quorate.services.zookeeper.store import Store
 
 PATIENCE_S: Final = 10.0
 SESSION_MS: Final = 10_000
@@ -72,9 +70,9 @@ class _Inside:
     abort = close
 
 
-async def delete(door: ZooKeeperDoor, path: bytes) -> str | None:
+async def delete(create_connection: Callable[[], Connection], path: bytes) -> str | None:
     """Why not, if it was not deleted."""
-    inside, connection = _Inside(), Connection(door)
+    inside, connection = _Inside(), create_connection()
     connection.connection_made(cast(asyncio.Transport, inside))
     try:
         async with asyncio.timeout(PATIENCE_S):
@@ -95,21 +93,24 @@ async def delete(door: ZooKeeperDoor, path: bytes) -> str | None:
         connection.connection_lost(None)
 
 
-async def close_session(door: ZooKeeperDoor, session_id: int, is_holder: Callable[[], bool]) -> str | None:
+async def close_session(
+    create_connection: Callable[[], Connection], store: Store, session_id: int, is_holder: Callable[[], bool]
+) -> str | None:
     """Take over a lock holder's session and close it.  Its client is told that the session has expired.
 
     Args:
-        door: The frontend of this node.
+        create_connection: Returns a new connection to this node's frontend.
+        store: This node's store.
         session_id: The session to close.
         is_holder: Returns whether the session still holds the lock.
 
     Returns:
         None on success, otherwise the reason.
     """
-    session = door.store.sessions.get(session_id)
+    session = store.sessions.get(session_id)
     if session is None or not is_holder():
         return HOLDER_CHANGED
-    inside, connection = _Inside(), Connection(door)
+    inside, connection = _Inside(), create_connection()
     connection.connection_made(cast(asyncio.Transport, inside))
     try:
         async with asyncio.timeout(PATIENCE_S):

@@ -1,16 +1,11 @@
-"""ZooKeeper's error codes, and the one table from our errors to them.
+"""ZooKeeper's error codes.
 
 Source: KeeperException.Code of ZooKeeper 3.8.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from enum import IntEnum
-from types import MappingProxyType
-from typing import Final
-
-from quorate.services.interface import Refused
 
 
 class ErrorCode(IntEnum):
@@ -47,17 +42,3 @@ class ErrorCode(IntEnum):
     SESSION_CLOSED_REQUIRE_SASL_AUTH = -124
     QUOTA_EXCEEDED = -125
     THROTTLED_OP = -127
-
-
-REFUSED_CODES: Final[Mapping[Refused, ErrorCode | None]] = MappingProxyType(
-    {
-        # None: close the connection.  The client sees ConnectionLoss and looks for another server, which is
-        # what ZooKeeper does when it loses its quorum or stops.
-        Refused.NO_LEADER: None,
-        Refused.STOPPING: None,
-        # Certainly not done, and the connection is sound.  A full disk stops ZooKeeper.  Here reads go on, so the
-        # write gets an error that no recipe mistakes for something it knows.
-        Refused.DISK_FULL: ErrorCode.SYSTEM_ERROR,
-    }
-)
-"""What a refused command's client gets; None where its connection is closed without an answer."""

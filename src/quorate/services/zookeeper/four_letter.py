@@ -15,15 +15,19 @@ from __future__ import annotations
 import os
 import resource
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from itertools import chain, islice
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from quorate._version import __version__
-
-if TYPE_CHECKING:
-    from quorate.services.zookeeper.connection import Connection
-    from quorate.services.zookeeper.door import ZooKeeperDoor
+from quorate.services.interface import DoorConfig, Group
+from quorate.services.zookeeper.connection import Connection
+from quorate.services.zookeeper.connection_registry import ConnectionRegistry
+from quorate.services.zookeeper.counters import Counters
+from quorate.services.zookeeper.session import SessionTimeouts
+from quorate.services.zookeeper.store import Store
+from quorate.services.zookeeper.watches import Watches
 
 PROTOCOL_VERSION: Final = "3.8.0"
 """The ZooKeeper release whose protocol is spoken; clients decide by it what they may use."""
@@ -33,23 +37,42 @@ LISTED_MOST: Final = 10_000
 LISTED_CHARACTERS_MOST: Final = 4 << 20
 
 
-def answer(word: bytes, door: ZooKeeperDoor) -> str:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServerView:
+    """The state and statistics that four-letter commands report. Each command computes only the totals it needs."""
+
+    store: Store
+    group: Group
+    config: DoorConfig
+    watches: Watches[Connection]
+    counters: Counters
+    connections: ConnectionRegistry
+    session_timeouts: SessionTimeouts
+    opened_ms: int
+    """When the frontend began to accept connections."""
+
+    def replies(self) -> int:
+        """Return the number of responses and watch events that were sent to clients."""
+        return self.counters.requests - self.connections.outstanding() + self.counters.events
+
+
+def answer(word: bytes, server: ServerView) -> str:
     """The text for one of `WORDS`."""
     if word in _ALWAYS:
-        return _ALWAYS[word](door)
-    if not _mode(door):
+        return _ALWAYS[word](server)
+    if not _mode(server):
         return "This ZooKeeper instance is not currently serving requests\n"
-    return _SERVING[word](door)
+    return _SERVING[word](server)
 
 
-def _mode(door: ZooKeeperDoor) -> str:
+def _mode(server: ServerView) -> str:
     """leader, follower or standalone; empty where no leader is known, and the server does not serve."""
-    leader = door.group.leadership.leader
+    leader = server.group.leadership.leader
     if leader is None:
         return ""
-    if len(door.group.describe().get("voters", ())) == 1:
+    if len(server.group.describe().get("voters", ())) == 1:
         return "standalone"
-    return "leader" if leader == door.group.node_id else "follower"
+    return "leader" if leader == server.group.node_id else "follower"
 
 
 def _list(lines: Iterable[str]) -> str:
@@ -75,32 +98,32 @@ def _list_groups(groups: Iterable[tuple[str, Iterable[str]]]) -> str:
 # --- about the server ---------------------------------------------------------------------------
 
 
-def _srvr(door: ZooKeeperDoor) -> str:
-    return f"Zookeeper version: {FULL_VERSION}\n{_statistics(door)}"
+def _srvr(server: ServerView) -> str:
+    return f"Zookeeper version: {FULL_VERSION}\n{_statistics(server)}"
 
 
-def _stat(door: ZooKeeperDoor) -> str:
-    clients = _list(f" {_describe(client)})\n" for client in door.connections)
-    return f"Zookeeper version: {FULL_VERSION}\nClients:\n{clients}\n{_statistics(door)}"
+def _stat(server: ServerView) -> str:
+    clients = _list(f" {_describe(client)})\n" for client in server.connections)
+    return f"Zookeeper version: {FULL_VERSION}\nClients:\n{clients}\n{_statistics(server)}"
 
 
-def _statistics(door: ZooKeeperDoor) -> str:
-    counters, totals = door.counters, door.store.summary()
+def _statistics(server: ServerView) -> str:
+    counters, totals = server.counters, server.store.summary()
     latency = f"{counters.latency_min_ms}/{counters.latency_average_ms():.4f}/{counters.latency_max_ms}"
     return (
         f"Latency min/avg/max: {latency}\n"
         f"Received: {counters.requests}\n"
-        f"Sent: {door.replies()}\n"
-        f"Connections: {len(door.connections)}\n"
-        f"Outstanding: {door.outstanding()}\n"
+        f"Sent: {server.replies()}\n"
+        f"Connections: {len(server.connections)}\n"
+        f"Outstanding: {server.connections.outstanding()}\n"
         f"Zxid: 0x{totals['zxid']:x}\n"
-        f"Mode: {_mode(door)}\n"
+        f"Mode: {_mode(server)}\n"
         f"Node count: {totals['znodes']}\n"
     )
 
 
-def _mntr(door: ZooKeeperDoor) -> str:
-    mode, counters, totals = _mode(door), door.counters, door.store.summary()
+def _mntr(server: ServerView) -> str:
+    mode, counters, totals = _mode(server), server.counters, server.store.summary()
     lines: dict[str, object] = {
         "version": FULL_VERSION,
         "server_state": mode,
@@ -108,12 +131,12 @@ def _mntr(door: ZooKeeperDoor) -> str:
         "max_latency": counters.latency_max_ms,
         "min_latency": counters.latency_min_ms,
         "packets_received": counters.requests,
-        "packets_sent": door.replies(),
-        "num_alive_connections": len(door.connections),
-        "outstanding_requests": door.outstanding(),
-        "uptime": door.group.now_ms() - door.opened_ms,
+        "packets_sent": server.replies(),
+        "num_alive_connections": len(server.connections),
+        "outstanding_requests": server.connections.outstanding(),
+        "uptime": server.group.now_ms() - server.opened_ms,
         "znode_count": totals["znodes"],
-        "watch_count": door.watches.count(),
+        "watch_count": server.watches.count(),
         "ephemerals_count": totals["ephemerals"],
         "approximate_data_size": totals["data_bytes"],
         "global_sessions": totals["sessions"],
@@ -125,25 +148,25 @@ def _mntr(door: ZooKeeperDoor) -> str:
         "max_file_descriptor_count": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
     }
     if mode == "leader":
-        group = door.group.describe()
+        group = server.group.describe()
         lines["synced_followers"] = len({*group["caught_up"]} & {*group["voters"]})
         lines["synced_non_voting_followers"] = len({*group["caught_up"]} & {*group["learners"]})
     return "".join(f"zk_{name}\t{value}\n" for name, value in lines.items())
 
 
-def _envi(door: ZooKeeperDoor) -> str:
-    return f"Environment:\nzookeeper.version={FULL_VERSION}\nhost.name={door.config.host}\n"
+def _envi(server: ServerView) -> str:
+    return f"Environment:\nzookeeper.version={FULL_VERSION}\nhost.name={server.config.host}\n"
 
 
-def _conf(door: ZooKeeperDoor) -> str:
-    config = door.config
+def _conf(server: ServerView) -> str:
+    config = server.config
     lines = {
         "clientPort": config.port,
         "clientPortAddress": config.host,
         "maxClientCnxns": config.max_connections,
-        "minSessionTimeout": door.session_timeouts.min_ms,
-        "maxSessionTimeout": door.session_timeouts.max_ms,
-        "serverId": door.group.node_id,
+        "minSessionTimeout": server.session_timeouts.min_ms,
+        "maxSessionTimeout": server.session_timeouts.max_ms,
+        "serverId": server.group.node_id,
         "adminEndpoint": config.admin,
         "jute.maxbuffer": config.max_frame_bytes,
         "maxRequestsInFlight": config.max_requests_in_flight,
@@ -161,15 +184,15 @@ def _describe(client: Connection) -> str:
     return f"/{client.peer}[1](queued={waiting},recved={client.received},sent={client.received - waiting}"
 
 
-def _cons(door: ZooKeeperDoor) -> str:
+def _cons(server: ServerView) -> str:
     return _list(
         f" {_describe(client)}" + (f",sid=0x{client.session:x},to={client.timeout_ms})\n" if client.session else ")\n")
-        for client in door.connections
+        for client in server.connections
     )
 
 
-def _dump(door: ZooKeeperDoor) -> str:
-    sessions, ephemerals = door.store.sessions, door.store.tree.ephemerals
+def _dump(server: ServerView) -> str:
+    sessions, ephemerals = server.store.sessions, server.store.tree.ephemerals
     owned = (
         (f"0x{session:x}:", (path.decode() for path in sorted(islice(paths, LISTED_MOST))))
         for session, paths in ephemerals.items()
@@ -179,41 +202,41 @@ def _dump(door: ZooKeeperDoor) -> str:
         + _list(f"0x{session.session_id:x}\t{session.timeout_ms}ms\n" for session in sessions.values())
         + f"ephemeral nodes dump:\nSessions with Ephemerals ({len(ephemerals)}):\n"
         + _list_groups(owned)
-        + f"Connections dump:\nConnections ({len(door.connections)}):\n"
-        + _list(f"\tip: /{client.peer} sessionId: 0x{client.session:x}\n" for client in door.connections)
+        + f"Connections dump:\nConnections ({len(server.connections)}):\n"
+        + _list(f"\tip: /{client.peer} sessionId: 0x{client.session:x}\n" for client in server.connections)
     )
 
 
-def _wchs(door: ZooKeeperDoor) -> str:
+def _wchs(server: ServerView) -> str:
     """A path counts once for each kind of watch on it."""
-    tables = door.watches.tables
+    tables = server.watches.tables
     watchers = dict.fromkeys(watcher for table in tables for watcher in table.by_watcher)
     paths = sum(len(table.by_path) for table in tables)
-    return f"{len(watchers)} connections watching {paths} paths\nTotal watches:{door.watches.count()}\n"
+    return f"{len(watchers)} connections watching {paths} paths\nTotal watches:{server.watches.count()}\n"
 
 
-def _wchc(door: ZooKeeperDoor) -> str:
+def _wchc(server: ServerView) -> str:
     return _list_groups(
         (f"0x{client.session:x}", (path.decode(errors="replace") for path in paths))
-        for table in door.watches.tables
+        for table in server.watches.tables
         for client, paths in table.by_watcher.items()
     )
 
 
-def _wchp(door: ZooKeeperDoor) -> str:
+def _wchp(server: ServerView) -> str:
     return _list_groups(
         (path.decode(errors="replace"), (f"0x{client.session:x}" for client in clients))
-        for table in door.watches.tables
+        for table in server.watches.tables
         for path, clients in table.by_path.items()
     )
 
 
-_Answer = Callable[["ZooKeeperDoor"], str]
+_Answer = Callable[[ServerView], str]
 
 _ALWAYS: Final[Mapping[bytes, _Answer]] = MappingProxyType(
     {
-        b"ruok": lambda door: "imok",
-        b"isro": lambda door: "rw" if _mode(door) else "null",
+        b"ruok": lambda server: "imok",
+        b"isro": lambda server: "rw" if _mode(server) else "null",
         b"envi": _envi,
         b"conf": _conf,
     }

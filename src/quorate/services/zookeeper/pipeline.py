@@ -21,11 +21,15 @@ OPERATION_BYTES: Final = 32
 
 
 class Pipeline:
-    """Counts the operations of one door that are not answered."""
+    """Holds the commands of the next submission and counts the operations that are in flight."""
 
     def __init__(self, group: Group, counters: Counters, max_in_flight: int) -> None:
         self.min_in_flight = min(IN_FLIGHT_WHEN_FULL, max_in_flight)
         """A connection may always have so many writes in flight."""
+        self.commands: list[bytes] = []
+        """The commands that will be submitted at the end of this event-loop iteration."""
+        self.waiters: list[Waiter] = []
+        """One waiter for each of `commands`."""
         self._group = group
         self._counters = counters
         self._max_in_flight = max_in_flight

@@ -13,9 +13,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from struct import Struct
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 from quorate.services.steps import Steps
+from quorate.services.zookeeper.context import ServerContext
 from quorate.services.zookeeper.errors import ErrorCode
 from quorate.services.zookeeper.jute import Reader, pack_buffer, pack_strings
 from quorate.services.zookeeper.long_work import NAMES_AT_ONCE
@@ -34,9 +35,6 @@ from quorate.services.zookeeper.steps import sort_in_steps
 from quorate.services.zookeeper.tree import NotYet
 from quorate.services.zookeeper.watches import WatchKind
 from quorate.services.zookeeper.znode import Znode
-
-if TYPE_CHECKING:
-    from quorate.services.zookeeper.connection import Connection
 
 FORWARDED: Final = frozenset(
     int(op)
@@ -64,6 +62,27 @@ _INT: Final = Struct(">i")
 _EVENT_HEAD: Final = Struct(">iiqi")
 
 
+class ClientConnection(Protocol):
+    """The part of `Connection` that request handlers use."""
+
+    context: ServerContext[Any]
+    peer: str
+    session: int
+    identities: dict[tuple[bytes, bytes], None]
+
+    def reply(self, xid: int, code: int, body: bytes = b"") -> int:
+        """Queue a response and return its size in bytes."""
+
+    def sync(self, xid: int, body: bytes) -> None:
+        """Respond once this node has applied all writes that were committed before the call."""
+
+    def close(self) -> None:
+        """Close the connection after the queued responses are written."""
+
+    def fail(self, kind: str, what: str) -> None:
+        """Log the reason and abort the connection."""
+
+
 class RequestFailed(Exception):
     """The request was understood and cannot be done; `code` goes into the reply."""
 
@@ -74,7 +93,7 @@ class RequestFailed(Exception):
 
 LongReply: TypeAlias = tuple[bytes, ...]
 """Frames that go ahead of the reply, then its record in pieces."""
-Handler = Callable[["Connection", int, Reader], bytes | Steps[LongReply] | None]
+Handler = Callable[[ClientConnection, int, Reader], bytes | Steps[LongReply] | None]
 
 
 def encode_event(event_type: int, path: bytes) -> bytes:
@@ -83,24 +102,24 @@ def encode_event(event_type: int, path: bytes) -> bytes:
     return _EVENT_HEAD.pack(16 + len(record), -1, -1, 0) + record
 
 
-def _exists(connection: Connection, xid: int, reader: Reader) -> bytes:
+def _exists(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
     request = PathAndWatch.decode(reader)
     if b"\0" in request.path:
         raise RequestFailed(ErrorCode.BAD_ARGUMENTS)
-    door = connection.door
-    znode = door.store.tree.read(request.path)
+    context = connection.context
+    znode = context.store.tree.read(request.path)
     if request.watch:
-        _check_room(door.watches.watch_data(request.path, connection))
+        _check_room(context.watches.watch_data(request.path, connection))
     if znode is None:
         raise RequestFailed(ErrorCode.NO_NODE)
     return znode.stat
 
 
-def _get_data(connection: Connection, xid: int, reader: Reader) -> bytes:
+def _get_data(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
     request = PathAndWatch.decode(reader)
     znode = _find(connection, request.path)
     if request.watch:
-        _check_room(connection.door.watches.watch_data(request.path, connection))
+        _check_room(connection.context.watches.watch_data(request.path, connection))
     return znode.data_buffer + znode.stat
 
 
@@ -110,55 +129,55 @@ def _check_room(is_set: bool) -> None:
         raise RequestFailed(ErrorCode.THROTTLED_OP)
 
 
-def _check_is_settled(connection: Connection) -> None:
+def _check_is_settled(connection: ClientConnection) -> None:
     """For what cannot be answered while a command changes any part of the tree."""
-    if connection.door.store.tree.undo is not None:
+    if connection.context.store.tree.undo is not None:
         raise NotYet
 
 
-def _get_children(connection: Connection, xid: int, reader: Reader) -> bytes | Steps[LongReply]:
+def _get_children(connection: ClientConnection, xid: int, reader: Reader) -> bytes | Steps[LongReply]:
     return _list_children(connection, reader, False)
 
 
-def _get_children2(connection: Connection, xid: int, reader: Reader) -> bytes | Steps[LongReply]:
+def _get_children2(connection: ClientConnection, xid: int, reader: Reader) -> bytes | Steps[LongReply]:
     return _list_children(connection, reader, True)
 
 
-def _list_children(connection: Connection, reader: Reader, with_stat: bool) -> bytes | Steps[LongReply]:
+def _list_children(connection: ClientConnection, reader: Reader, with_stat: bool) -> bytes | Steps[LongReply]:
     request = PathAndWatch.decode(reader)
-    if connection.door.store.tree.is_changing(request.path):
+    if connection.context.store.tree.is_changing(request.path):
         raise NotYet
     znode = _find(connection, request.path)
     if request.watch:
-        _check_room(connection.door.watches.watch_children(request.path, connection))
+        _check_room(connection.context.watches.watch_children(request.path, connection))
     stat = znode.stat if with_stat else b""
     if len(znode.children) <= NAMES_AT_ONCE:
         return pack_strings(znode.children) + stat
-    return _with_stat(connection.door.child_lists.pack(request.path, znode), stat)
+    return _with_stat(connection.context.child_lists.pack(request.path, znode), stat)
 
 
 def _with_stat(packing: Steps[bytes], stat: bytes) -> Steps[LongReply]:
     return (b"", (yield from packing), stat)
 
 
-def _find(connection: Connection, path: bytes) -> Znode:
-    znode = connection.door.store.tree.read(path)
+def _find(connection: ClientConnection, path: bytes) -> Znode:
+    znode = connection.context.store.tree.read(path)
     if znode is None:
         raise RequestFailed(ErrorCode.NO_NODE)
     return znode
 
 
-def _get_acl(connection: Connection, xid: int, reader: Reader) -> bytes:
+def _get_acl(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
     znode = _find(connection, reader.string("path"))
     return znode.acl + znode.stat
 
 
-def _multi_read(connection: Connection, xid: int, reader: Reader) -> bytes | Steps[LongReply]:
+def _multi_read(connection: ClientConnection, xid: int, reader: Reader) -> bytes | Steps[LongReply]:
     """Read several znodes at one zxid. Each part succeeds or fails independently.
 
     A request can name the same znode repeatedly, so the size of the response is limited.
     """
-    tree = connection.door.store.tree
+    tree = connection.context.store.tree
     copied: list[bytes] = []
     """The bytes since the last shared piece."""
     pieces: list[bytes | Steps[bytes]] = []
@@ -190,7 +209,7 @@ def _multi_read(connection: Connection, xid: int, reader: Reader) -> bytes | Ste
             copied.append(head + pack_strings(znode.children))
             copied_bytes += NAME_CHARGE_BYTES * len(znode.children)
         else:
-            pieces += (b"".join([*copied, head]), connection.door.child_lists.pack(request.path, znode))
+            pieces += (b"".join([*copied, head]), connection.context.child_lists.pack(request.path, znode))
             copied = [b""]
             shared_bytes += NAME_CHARGE_BYTES * len(znode.children) + sum(map(len, znode.children))
         copied_bytes += len(copied[-1])
@@ -207,11 +226,11 @@ def _finish_pieces(pieces: list[bytes | Steps[bytes]]) -> Steps[LongReply]:
     return tuple(record)
 
 
-def _sync(connection: Connection, xid: int, reader: Reader) -> None:
+def _sync(connection: ClientConnection, xid: int, reader: Reader) -> None:
     connection.sync(xid, pack_buffer(reader.string("path")))
 
 
-def _auth(connection: Connection, xid: int, reader: Reader) -> bytes | None:
+def _auth(connection: ClientConnection, xid: int, reader: Reader) -> bytes | None:
     """Identities are taken down for whoAmI; nothing is enforced yet."""
     packet = AuthPacket.decode(reader)
     identities = connection.identities
@@ -219,7 +238,7 @@ def _auth(connection: Connection, xid: int, reader: Reader) -> bytes | None:
         identities[b"digest", packet.auth.partition(b":")[0]] = None
         if len(identities) <= IDENTITIES_MOST:
             return b""
-    connection.door.log_once(
+    connection.context.log_once(
         "auth",
         "closing %s: authentication scheme %r is not supported, or too much of it",
         connection.peer,
@@ -230,27 +249,27 @@ def _auth(connection: Connection, xid: int, reader: Reader) -> bytes | None:
     return None
 
 
-def _who_am_i(connection: Connection, xid: int, reader: Reader) -> bytes:
+def _who_am_i(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
     identities = [(b"ip", connection.peer.rpartition(":")[0].encode()), *connection.identities]
     return _INT.pack(len(identities)) + b"".join(
         [pack_buffer(scheme) + pack_buffer(user) for scheme, user in identities]
     )
 
 
-def _set_watches(connection: Connection, xid: int, reader: Reader) -> Steps[LongReply]:
+def _set_watches(connection: ClientConnection, xid: int, reader: Reader) -> Steps[LongReply]:
     _check_is_settled(connection)
     return _set_watches_again(connection, SetWatches.decode(reader, Op.SET_WATCHES))
 
 
-def _set_watches2(connection: Connection, xid: int, reader: Reader) -> Steps[LongReply]:
+def _set_watches2(connection: ClientConnection, xid: int, reader: Reader) -> Steps[LongReply]:
     _check_is_settled(connection)
     return _set_watches_again(connection, SetWatches.decode(reader, Op.SET_WATCHES2))
 
 
-def _set_watches_again(connection: Connection, request: SetWatches) -> Steps[LongReply]:
+def _set_watches_again(connection: ClientConnection, request: SetWatches) -> Steps[LongReply]:
     """What the client missed is sent before the reply.  It does not look for an error there, so none may be needed."""
-    watches = connection.door.watches
-    tree = connection.door.store.tree
+    watches = connection.context.watches
+    tree = connection.context.store.tree
     fits = True
     for path in request.persistent:
         fits = watches.watch_persistently(path, connection) and fits
@@ -275,25 +294,25 @@ def _set_watches_again(connection: Connection, request: SetWatches) -> Steps[Lon
     return (b"".join([encode_event(event_type, path) for event_type, path in missed]),)
 
 
-def _add_watch(connection: Connection, xid: int, reader: Reader) -> bytes:
+def _add_watch(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
     request = PathAndMode.decode(reader)
     if request.mode not in (0, 1):
         raise RequestFailed(ErrorCode.BAD_ARGUMENTS)
-    watches = connection.door.watches
+    watches = connection.context.watches
     _check_room((watches.watch_recursively if request.mode else watches.watch_persistently)(request.path, connection))
     return _INT.pack(ErrorCode.OK)
 
 
-def _check_watches(connection: Connection, xid: int, reader: Reader) -> bytes:
+def _check_watches(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
     request = PathAndMode.decode(reader)
-    if not connection.door.watches.has(_kind_of(request), request.path, connection):
+    if not connection.context.watches.has(_kind_of(request), request.path, connection):
         raise RequestFailed(ErrorCode.NO_WATCHER)
     return b""
 
 
-def _remove_watches(connection: Connection, xid: int, reader: Reader) -> bytes:
+def _remove_watches(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
     request = PathAndMode.decode(reader)
-    if not connection.door.watches.remove(_kind_of(request), request.path, connection):
+    if not connection.context.watches.remove(_kind_of(request), request.path, connection):
         raise RequestFailed(ErrorCode.NO_WATCHER)
     return b""
 
@@ -305,10 +324,10 @@ def _kind_of(request: PathAndMode) -> WatchKind:
         raise RequestFailed(ErrorCode.BAD_ARGUMENTS) from error
 
 
-def _get_ephemerals(connection: Connection, xid: int, reader: Reader) -> Steps[LongReply]:
+def _get_ephemerals(connection: ClientConnection, xid: int, reader: Reader) -> Steps[LongReply]:
     prefix = (reader.buffer("prefixPath") or b"").strip()
     _check_is_settled(connection)
-    return _list_ephemerals(connection.door.store.tree.ephemerals.get(connection.session, ()), prefix)
+    return _list_ephemerals(connection.context.store.tree.ephemerals.get(connection.session, ()), prefix)
 
 
 def _list_ephemerals(paths: Iterable[bytes], prefix: bytes) -> Steps[LongReply]:

@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from heapq import nsmallest
 from itertools import islice, takewhile
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from quorate.services.showcase import (
     HOLDER_CHANGED,
@@ -33,12 +33,12 @@ from quorate.services.showcase import (
     Watch,
     as_text,
 )
+from quorate.services.zookeeper.connection import Connection
 from quorate.services.zookeeper.deleting import close_session, delete
 from quorate.services.zookeeper.protocol import STAT
+from quorate.services.zookeeper.store import Store
+from quorate.services.zookeeper.watches import Watches
 from quorate.services.zookeeper.znode import Znode
-
-if TYPE_CHECKING:
-    from quorate.services.zookeeper.door import ZooKeeperDoor
 
 NAMES_AT_ONCE: Final = 2_000
 MAX_CLAIMS: Final = 50_000
@@ -61,9 +61,10 @@ _CLAIM: Final = re.compile(rb"(.*)/[^/]*?(" + b"|".join(KINDS) + rb")(\d{10})", 
 class ZnodeShowcase:
     """`quorate.services.showcase.Showcase`."""
 
-    def __init__(self, door: ZooKeeperDoor) -> None:
-        self._door = door
-        self._store = door.store
+    def __init__(self, store: Store, watches: Watches[Connection], create_connection: Callable[[], Connection]) -> None:
+        self._store = store
+        self._watches = watches
+        self._create_connection = create_connection
 
     # --- znodes ------------------------------------------------------------------------------
 
@@ -128,7 +129,7 @@ class ZnodeShowcase:
         return Item(as_text(path), len(value), as_text(value[:MAX_VALUE_BYTES]) if with_value else None, facts)
 
     async def delete(self, path: bytes) -> str | None:
-        return await delete(self._door, path)
+        return await delete(self._create_connection, path)
 
     # --- locks and elections -----------------------------------------------------------------
 
@@ -150,7 +151,9 @@ class ZnodeShowcase:
         owner = self._owner(path, token)
         if not owner:
             return HOLDER_CHANGED
-        return await close_session(self._door, owner, lambda: self._owner(path, token) == owner)
+        return await close_session(
+            self._create_connection, self._store, owner, lambda: self._owner(path, token) == owner
+        )
 
     def _owner(self, path: bytes, token: int) -> int:
         """Return the session of the claim that was created at zxid `token`, or 0 if there is no such claim."""
@@ -183,7 +186,7 @@ class ZnodeShowcase:
             paths = ephemerals.get(session.session_id, {})
             some = [*map(as_text, sorted(islice(paths, MAX_KEYS)))]
             shown.append(Session(_id(session.session_id), session.timeout_ms, some, len(paths), session.owner))
-        tables = self._door.watches.tables
+        tables = self._watches.tables
         watched: Counter[bytes] = Counter()
         for table in tables:
             for path, watchers in islice(table.by_path.items(), MAX_SESSIONS):
