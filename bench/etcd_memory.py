@@ -97,7 +97,7 @@ class Loaded:
 
         def quiet() -> bool:
             before = snapshots.copy()
-            snapshots[:] = [int(self.group(node)["snapshot_position"]) for node in self._nodes]
+            snapshots[:] = [int(self.group(node)["snapshot_index"]) for node in self._nodes]
             return snapshots == before
 
         self.wait_until(quiet, "snapshots end", SETTLE_SECONDS)

@@ -90,7 +90,7 @@ class Bench:
             self.report.add(Figure(node, f"{self.znodes(node):,} znodes, resident", resident, "MiB"))
             self.report.add(Figure(node, "a znode beyond its data", each, "bytes", ZNODE_TARGET_BYTES))
             self.report.add(Figure(node, "peak while loading, resident", memory_mib(process_id, "VmHWM"), "MiB"))
-            stop_ms = float(self.cluster.status(node)["loop_longest_stop_ms"])
+            stop_ms = float(self.cluster.status(node)["event_loop_max_stall_ms"])
             self.report.add(Figure(node, "longest stop of the loop while loading", stop_ms, "ms"))
 
     def wait_until_applied(self, znodes: int) -> None:
@@ -110,7 +110,7 @@ class Bench:
     def writes(self, what: str) -> Iterator[None]:
         """setData by 16 connections for as long as the body takes; then its latencies and the loop's longest stops."""
         for node in self.nodes:
-            self.cluster.ask(node, "POST", "/reset-longest-stop")
+            self.cluster.ask(node, "POST", "/reset-max-stall")
         process = self.generator.start(
             [self.leader()],
             op="setData",
@@ -139,18 +139,18 @@ class Bench:
         self.wait_for_snapshots()
         with self.writes("without a snapshot"):
             time.sleep(QUIET_LOAD_SECONDS)
-            stops_ms = [float(self.cluster.status(node)["loop_longest_stop_ms"]) for node in self.nodes]
+            stops_ms = [float(self.cluster.status(node)["event_loop_max_stall_ms"]) for node in self.nodes]
         for node in self.nodes:
             self.report.add(Figure(node, "longest stop of the loop under writes", stops_ms[node], "ms"))
         with self.writes("during a snapshot"):
             started = time.monotonic()
             wanted = []
             for node in self.nodes:
-                wanted.append(int(self.cluster.status(node)["groups"][0]["applied_position"]))
+                wanted.append(int(self.cluster.status(node)["groups"][0]["applied_index"]))
                 self.cluster.ask(node, "POST", "/snapshot")
             self.wait_for_snapshots(wanted)
             took_seconds = time.monotonic() - started
-            stops_ms = [float(self.cluster.status(node)["loop_longest_stop_ms"]) for node in self.nodes]
+            stops_ms = [float(self.cluster.status(node)["event_loop_max_stall_ms"]) for node in self.nodes]
         for node in self.nodes:
             size_mib = int(self.cluster.status(node)["groups"][0]["snapshot_bytes"]) / MIB
             peak_mib = memory_mib(self.cluster.process_id(node), "VmHWM")
@@ -168,7 +168,7 @@ class Bench:
         deadline = time.monotonic() + SNAPSHOT_SECONDS
         last: list[int] = []
         while time.monotonic() < deadline:
-            found = [int(self.cluster.status(node)["groups"][0]["snapshot_position"]) for node in self.nodes]
+            found = [int(self.cluster.status(node)["groups"][0]["snapshot_index"]) for node in self.nodes]
             if positions is None and found == last:
                 return
             if positions is not None and all(have >= want for have, want in zip(found, positions, strict=True)):
@@ -181,7 +181,7 @@ class Bench:
         """(d)"""
         before = [self.znodes(node) for node in self.nodes]
         group = self.cluster.status(0)["groups"][0]
-        behind = int(group["applied_position"]) - int(group["snapshot_position"])
+        behind = int(group["applied_index"]) - int(group["snapshot_index"])
         self.cluster.kill()
         started = time.monotonic()
         self.cluster.start()

@@ -118,12 +118,12 @@ def main() -> None:
             took_s, used_s = time.monotonic() - started, cpu_seconds(node.pid)
             print(f"{'Quorate starts':<50}{took_s:>7.1f} s, {used_s:>5.1f} s of CPU")
             before = node.resident_bytes()
-            url, header = f"http://{node.config.listen.admin}/reset-longest-stop", {"Content-Type": "application/json"}
+            url, header = f"http://{node.config.listen.admin}/reset-max-stall", {"Content-Type": "application/json"}
             urllib.request.urlopen(urllib.request.Request(url, b"{}", header)).close()
             with timed("Quorate: etcdctl snapshot save", node.pid):
                 save(quorate, tools, back)
             grown = (node.resident_bytes() - before) / MIB
-            stop_ms = node.require_status().raw["loop_longest_stop_ms"]
+            stop_ms = node.require_status().raw["event_loop_max_stall_ms"]
             print(f"    its memory grew by {grown:,.0f} MiB, from {before / MIB:,.0f}; longest stop {stop_ms:.0f} ms")
             with timed("Quorate: etcdctl endpoint hashkv", node.pid):
                 hashes.append(hash_of(quorate, tools))

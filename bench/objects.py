@@ -43,7 +43,7 @@ def mode_of(endpoint: str) -> str | None:
     except OSError:
         return None
     group = next((group for group in groups if group["service"] == "objects"), None)
-    return group["role"] if group is not None and group["open"] else None
+    return group["role"] if group is not None and group["serving"] else None
 
 
 def measure(

@@ -48,7 +48,7 @@ TOGETHER_S = 3.0
 BEFORE_S, AFTER_S = 5.0, 2.0
 """Around an event: whose stalls are told with it."""
 STALL_BOUNDS_MS = (100, 200, 400)
-"""Some of the bounds of quorate_loop_stall_seconds."""
+"""Some of the bounds of quorate_event_loop_stall_duration_seconds."""
 LOG_LINES = 20
 EXIT_FAILURE, EXIT_INTERRUPTED = 1, 130
 
@@ -111,8 +111,8 @@ def look_at(endpoint: str, *, reset: bool = True) -> NodeSample | None:
     """Without `reset` the longest stop is measured on: where an answer may come too late, it would be lost with it."""
     try:
         # The stop first: what follows may be delayed by the next one.
-        method, path = ("POST", "/reset-longest-stop") if reset else ("GET", "/status")
-        stop = json.loads(ask(endpoint, method, path))["loop_longest_stop_ms"]
+        method, path = ("POST", "/reset-max-stall") if reset else ("GET", "/status")
+        stop = json.loads(ask(endpoint, method, path))["event_loop_max_stall_ms"]
         return sample_of(json.loads(ask(endpoint, "GET", "/status")), ask(endpoint, "GET", "/metrics").decode(), stop)
     except (OSError, http.client.HTTPException):
         return None
@@ -130,20 +130,22 @@ def sample_of(status: Mapping[str, Any], page: str, longest_stop_ms: float) -> N
     return NodeSample(
         groups={
             service: GroupSample(
-                generation=group["generation"],
+                generation=group["term"],
                 leader=group["leader"],
                 won=counts["quorate_elections_total", "won", service],
                 lost=counts["quorate_elections_total", "lost", service],
-                election_timeout_ms=group["words"]["election_timeout_ms"],
+                election_timeout_ms=group["protocol_state"]["election_timeout_ms"],
             )
             for service, group in by_service.items()
         },
-        requests=sum(group["door"].get("requests", 0) for group in status["groups"]),
-        stalls=counts[("quorate_loop_stalls_total",)],
-        stalls_within={ms: counts["quorate_loop_stall_seconds_bucket", str(ms / 1000)] for ms in STALL_BOUNDS_MS},
+        requests=sum(group["frontend"].get("requests", 0) for group in status["groups"]),
+        stalls=counts[("quorate_event_loop_stalls_total",)],
+        stalls_within={
+            ms: counts["quorate_event_loop_stall_duration_seconds_bucket", str(ms / 1000)] for ms in STALL_BOUNDS_MS
+        },
         longest_stop_ms=longest_stop_ms,
-        slow_syncs=counts[("quorate_slow_syncs_total",)],
-        handovers={key[1]: count for key, count in counts.items() if key[0] == "quorate_handovers_total"},
+        slow_syncs=counts[("quorate_wal_slow_fsyncs_total",)],
+        handovers={key[1]: count for key, count in counts.items() if key[0] == "quorate_leader_transfers_total"},
         stored_bytes=sum(
             group["store"].get(name, 0) for group in status["groups"] for name in ("size_bytes", "data_bytes")
         ),

@@ -31,21 +31,21 @@ groups:
           description: "The node refuses writes until there is room."
           runbook: docs/operations.md#the-disk-is-full
       - alert: QuorateEtcdFull
-        expr: max by (cluster) (quorate_service_value{service="etcd", part="door", name="alarm"}) == 1
+        expr: max by (cluster) (quorate_service_value{service="etcd", part="frontend", name="alarm"}) == 1
         labels: {severity: critical}
         annotations:
           summary: "The keys of {{ $labels.cluster }} have reached etcd.quota_bytes"
           description: "Writes are refused until keys are deleted, or their history is compacted."
           runbook: docs/operations.md#the-keys-reach-the-quota
       - alert: QuorateQuotaReached
-        expr: max by (cluster, service) (quorate_service_value{service!="etcd", part="door", name="alarm"}) == 1
+        expr: max by (cluster, service) (quorate_service_value{service!="etcd", part="frontend", name="alarm"}) == 1
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.service }} of {{ $labels.cluster }} has reached limits.quota_bytes"
           description: "Writes that need room are refused until data is deleted."
           runbook: docs/operations.md#znodes-or-objects-reach-the-quota
-      - alert: QuorateDataDiffers
-        expr: max by (cluster, service) (quorate_differing_voters) > 0
+      - alert: QuorateDataDiverged
+        expr: max by (cluster, service) (quorate_divergent_voters) > 0
         labels: {severity: critical}
         annotations:
           summary: "Nodes of {{ $labels.cluster }} hold different data of {{ $labels.service }}"
@@ -61,7 +61,7 @@ groups:
           summary: "{{ $labels.instance }} of {{ $labels.cluster }} does not answer"
           description: "The others go on while they are a majority."
           runbook: docs/operations.md#a-node-is-down
-      - alert: QuorateNodeCutOff
+      - alert: QuorateNodePartitioned
         expr: |
           quorate_members_connected < sum without (role) (quorate_members)
             unless on (cluster) up{job="quorate"} == 0
@@ -71,7 +71,7 @@ groups:
           summary: "{{ $labels.instance }} is connected with {{ $value }} members of {{ $labels.cluster }}, and there are more"
           description: "All nodes that Prometheus knows answer: look at the network between them."
           runbook: docs/operations.md#log-lines
-      - alert: QuorateNodeBehind
+      - alert: QuorateHighApplyLag
         expr: quorate_apply_lag_entries > 10000
         for: 1m
         labels: {severity: warning}
@@ -79,45 +79,45 @@ groups:
           summary: "{{ $labels.instance }} is {{ $value }} entries of {{ $labels.service }} behind"
           description: "It is too slow for the load, and sends new clients away."
           runbook: docs/operations.md#health-pages
-      - alert: QuorateNodeRefilled
-        expr: sum by (cluster) (increase(quorate_refills_total[1h])) > 0
+      - alert: QuorateNodeResynced
+        expr: sum by (cluster) (increase(quorate_member_resyncs_total[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: "A node of {{ $labels.cluster }} had lost its data, and gets it from the others"
           description: "Is its disk failing?"
           runbook: docs/operations.md#the-data-is-damaged
       - alert: QuorateStalls
-        expr: increase(quorate_handovers_total{reason=~"disk|loop"}[1h]) > 0
+        expr: increase(quorate_leader_transfers_total{reason=~"disk|loop"}[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} stalled, and handed its leadership over"
           description: "Its {{ $labels.reason }} stood still for too long."
           runbook: docs/operations.md#the-machine-stalls
       - alert: QuorateSlowDisk
-        expr: quorate_log_sync_aside == 1
+        expr: quorate_wal_fsync_in_thread == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is slow"
           description: "Writes take as long as a sync of a majority's disks."
           runbook: docs/operations.md#the-machine-stalls
-      - alert: QuorateElections
+      - alert: QuorateFrequentLeaderChanges
         expr: max by (cluster, service) (increase(quorate_leader_changes_total[10m])) > 3
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.service }} of {{ $labels.cluster }} changes its leader again and again"
           description: "Writes pause each time."
           runbook: docs/operations.md#the-machine-stalls
-      - alert: QuorateMembersChange
-        expr: max by (cluster) (quorate_membership_groups_behind) > 0
+      - alert: QuorateMembershipChangeStuck
+        expr: max by (cluster) (quorate_membership_pending_groups) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "A change of the members of {{ $labels.cluster }} does not get done"
           description: "`quorate member list` says for which node it waits."
           runbook: docs/operations.md#adding-removing-and-replacing-members
-      - alert: QuorateCertificateEnds
-        expr: min by (cluster, instance) (quorate_certificate_end_seconds) - time() < 14 * 86400
+      - alert: QuorateCertificateExpiring
+        expr: min by (cluster, instance) (quorate_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"

@@ -41,5 +41,5 @@ class _JsonLines(logging.Formatter):
             "message": record.getMessage(),
         }
         if record.exc_info:
-            line["trace"] = self.formatException(record.exc_info)
+            line["stacktrace"] = self.formatException(record.exc_info)
         return json.dumps(line)

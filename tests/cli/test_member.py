@@ -86,8 +86,8 @@ def test_list(lab: Lab) -> None:
     lab.steps = [
         {
             "version": 4,
-            "under_way": {"1": 3},
-            "members": {1: {"refilling": True, "voter": False}, 2: {"leaving": True, "connected": False}, 3: NEW},
+            "pending_groups": {"1": 3},
+            "members": {1: {"resyncing": True, "voter": False}, 2: {"leaving": True, "connected": False}, 3: NEW},
             "voters": [0, 1],
         }
     ]
@@ -99,12 +99,12 @@ def test_list(lab: Lab) -> None:
     assert lines[0] == f"cluster lab (id {CLUSTER_ID}, version 4, 1 voter)"
     assert lines[2].split() == ["node", "role", "address", "admin", "connected", "incarnation", "lag"]
     assert lines[3].split() == ["0", "voter", "127.0.0.1:3181", admins[0], "yes", "00000000", "0"]
-    assert [line.split()[1] for line in lines[4:7]] == ["refilling", "leaving", "learner"]
+    assert [line.split()[1] for line in lines[4:7]] == ["resyncing", "leaving", "learner"]
     assert lines[6].split() == ["3", "learner", "10.0.0.4:3181", "?", "no", "not", "come", "yet", "-"]
     assert "under way: group zookeeper is at version 3 of 4" in lines
     data = json.loads(as_json.output)
-    assert (data["cluster_id"], data["version"], data["under_way"]) == (CLUSTER_ID, 4, {"1": 3})
-    assert [m["role"] for m in data["members"]] == ["voter", "refilling", "leaving", "learner"]
+    assert (data["cluster_id"], data["version"], data["pending_groups"]) == (CLUSTER_ID, 4, {"1": 3})
+    assert [m["role"] for m in data["members"]] == ["voter", "resyncing", "leaving", "learner"]
     assert data["members"][0]["lag"] == 0
     assert data["members"][3]["incarnation"] is None
 
@@ -125,7 +125,7 @@ def test_list_of_a_cluster_that_is_forming() -> None:
             waiting_for="node 2 (x:1) missing",
             groups=[],
             cluster_id=None,
-            membership={"version": 0, "under_way": {}, "cluster_id": None},
+            membership={"version": 0, "pending_groups": {}, "cluster_id": None},
         )
 
     with cluster(status) as admins:
@@ -140,7 +140,7 @@ class Refilled:
 
     def __init__(self, known: list[int], **about: Any) -> None:
         self.known = known
-        self.about = {"membership": {"version": 0, "under_way": {}, "cluster_id": None}, **about}
+        self.about = {"membership": {"version": 0, "pending_groups": {}, "cluster_id": None}, **about}
         self.silent: set[int] = set()
 
     def status(self, node: int, admins: list[str]) -> Any:
@@ -226,7 +226,7 @@ def test_list_shows_whom_a_learner_replaces(lab: Lab) -> None:
 
 def test_add_says_how_to_start_the_node(lab: Lab) -> None:
     lab.steps = [
-        {"version": 2, "under_way": {"0": 1, "1": 1}, "members": {3: NEW}},
+        {"version": 2, "pending_groups": {"0": 1, "1": 1}, "members": {3: NEW}},
         {"version": 2, "members": {3: NEW}},
     ]
     with lab.running() as admins:
@@ -284,7 +284,7 @@ def test_add_to_a_lone_node_reminds_of_its_settings(lab: Lab, came: bool) -> Non
 def test_promote(lab: Lab) -> None:
     lab.steps = [
         {"version": 1},  # a node that has not heard of it yet
-        {"version": 2, "under_way": {"1": 1}, "members": {3: {**CAME, "voter": True}}},
+        {"version": 2, "pending_groups": {"1": 1}, "members": {3: {**CAME, "voter": True}}},
         {"version": 2, "members": {3: {**CAME, "voter": True}}},
     ]
     with lab.running() as admins:
@@ -316,7 +316,7 @@ def test_replace_waits_until_the_new_one_votes(lab: Lab) -> None:
         {"version": 2, "members": {3: NEW}},
         {"version": 2, "members": {3: NEW}},
         {"version": 3, "members": {3: CAME}},
-        {"version": 4, "under_way": {"1": 3}, "members": {1: None, 3: {**CAME, "voter": True}}},
+        {"version": 4, "pending_groups": {"1": 3}, "members": {1: None, 3: {**CAME, "voter": True}}},
         {"version": 4, "members": {1: None, 3: {**CAME, "voter": True}}},
     ]
     with lab.running() as admins:
@@ -368,7 +368,7 @@ def test_a_danger_needs_force(lab: Lab) -> None:
 
 
 def test_no_wait_returns_when_it_is_decided(lab: Lab) -> None:
-    lab.steps = [{"version": 2, "under_way": {"1": 1}}]
+    lab.steps = [{"version": 2, "pending_groups": {"1": 1}}]
     with lab.running() as admins:
         result = member("promote", "2", "--no-wait", "--endpoint", admins[0])
     assert result.exit_code == 0
@@ -376,7 +376,7 @@ def test_no_wait_returns_when_it_is_decided(lab: Lab) -> None:
 
 
 def test_what_is_not_done_in_time_says_what_it_waits_for(lab: Lab) -> None:
-    lab.steps = [{"version": 2, "under_way": {"1": 1}, "members": {3: {**CAME, "connected": False}}}]
+    lab.steps = [{"version": 2, "pending_groups": {"1": 1}, "members": {3: {**CAME, "connected": False}}}]
     with lab.running() as admins:
         result = member("promote", "3", "--timeout", "0", "--endpoint", admins[0])
     assert result.exit_code == 1
@@ -396,7 +396,7 @@ def test_what_is_not_done_in_time_says_what_it_waits_for(lab: Lab) -> None:
     ],
 )
 def test_ctrl_c_after_the_decision_says_that_it_goes_on(lab: Lab, command: tuple[str, ...], back: str) -> None:
-    lab.steps = [{"version": 2, "under_way": {"1": 1}}]
+    lab.steps = [{"version": 2, "pending_groups": {"1": 1}}]
     looks = 0
 
     def status(node: int, admins: list[str]) -> Any:

@@ -68,7 +68,7 @@ def test_each_service_has_its_leadership_in_its_own_protocols_words() -> None:
     def status(node: int, admins: list[str]) -> Any:
         said = with_etcd(status_of(node, admins), leader=2)
         for group, leadership in zip(said["groups"], ("epoch 3", "ballot 7.2", "term 3"), strict=True):
-            group["leadership"] = leadership
+            group["term_label"] = leadership
         return {**said, "protocol": "cluster=raft,etcd=paxos,zookeeper=zab"}
 
     with cluster(status) as admins:
@@ -86,7 +86,9 @@ def test_each_service_has_its_leadership_in_its_own_protocols_words() -> None:
 
 def test_a_certificate_that_ends_soon_is_named() -> None:
     def status(node: int, admins: list[str]) -> Any:
-        return status_of(node, admins, certificates_end=({"etcd": 4e9}, {"etcd": 4e9, "peer": 1_799_999_999}, {})[node])
+        return status_of(
+            node, admins, certificate_expiry_s=({"etcd": 4e9}, {"etcd": 4e9, "peer": 1_799_999_999}, {})[node]
+        )
 
     with cluster(status) as admins, patch("time.time", lambda: 1_799_000_000):
         lines = ask(admins[0]).output.splitlines()
@@ -114,7 +116,7 @@ def test_json_holds_all_that_the_nodes_say() -> None:
     assert result.exit_code == 0
     answer = json.loads(result.output)
     assert answer["quorum"] is True
-    assert answer["services"] == {"zookeeper": {"leader": 0, "generation": 3, "leadership": "term 3", "ready": True}}
+    assert answer["services"] == {"zookeeper": {"leader": 0, "term": 3, "term_label": "term 3", "ready": True}}
     assert [node["status"] for node in answer["nodes"]] == [status_of(node, admins) for node in range(3)]
     assert [node["problem"] for node in answer["nodes"]] == [None, None, None]
 
@@ -212,12 +214,12 @@ def test_followers_of_an_earlier_term_do_not_count() -> None:
 
 
 def test_a_full_disk_is_said() -> None:
-    with cluster(lambda node, admins: status_of(node, admins, log_full=node == 1)) as admins:
+    with cluster(lambda node, admins: status_of(node, admins, disk_full=node == 1)) as admins:
         result = ask(admins[0])
         as_json = ask(admins[0], as_json=True)
     assert "node 1 refuses writes: its disk is full" in result.output
     assert result.exit_code == as_json.exit_code == 1
-    assert json.loads(as_json.output)["refusals"] == ["node 1 refuses writes: its disk is full"]
+    assert json.loads(as_json.output)["write_rejections"] == ["node 1 refuses writes: its disk is full"]
 
 
 def test_a_leader_that_is_not_ready_and_a_quota_that_is_reached_are_no_success() -> None:
@@ -225,7 +227,7 @@ def test_a_leader_that_is_not_ready_and_a_quota_that_is_reached_are_no_success()
         said = with_etcd(status_of(node, admins), leader=2)
         zookeeper, etcd, _ = said["groups"]
         zookeeper["ready"] = False
-        etcd["door"] = {"alarm": 1}
+        etcd["frontend"] = {"alarm": 1}
         return said
 
     with cluster(status) as admins:
@@ -238,7 +240,7 @@ def test_a_leader_that_is_not_ready_and_a_quota_that_is_reached_are_no_success()
 def test_an_alarm_that_a_client_raised_is_not_blamed_on_the_quota() -> None:
     def status(node: int, admins: list[str]) -> Any:
         said = with_etcd(status_of(node, admins), leader=2)
-        said["groups"][1]["door"] = {"alarm": 1, "raised_alarms": 1}
+        said["groups"][1]["frontend"] = {"alarm": 1, "raised_alarms": 1}
         return said
 
     with cluster(status) as admins:
@@ -250,7 +252,7 @@ def test_an_alarm_that_a_client_raised_is_not_blamed_on_the_quota() -> None:
 def test_data_that_differs_is_said() -> None:
     def status(node: int, admins: list[str]) -> Any:
         said = status_of(node, admins)
-        said["groups"][0]["differing"] = [2] if node != 2 else []
+        said["groups"][0]["divergent_voters"] = [2] if node != 2 else []
         return said
 
     with cluster(status) as admins:
@@ -266,7 +268,7 @@ def test_data_that_differs_is_said() -> None:
 def test_a_node_with_other_classes_than_the_leader_is_said(code: int, words: str) -> None:
     def status(node: int, admins: list[str]) -> Any:
         said = status_of(node, admins)
-        said["groups"][0]["door"] = {"code": code if node == 2 else 4711}
+        said["groups"][0]["frontend"] = {"code_hash": code if node == 2 else 4711}
         return said
 
     with cluster(status) as admins:

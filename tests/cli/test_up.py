@@ -263,11 +263,11 @@ def test_the_node_that_people_are_told_to_try_serves_clients_first() -> None:
     view = view_of(0, 1, 2)
     first = view.statuses()[0]
     assert _is_worth_telling(view, 0, waited_s=0.1)
-    msgspec.structs.force_setattr(first.groups[0], "open", False)
+    msgspec.structs.force_setattr(first.groups[0], "serving", False)
     assert [_is_worth_telling(view, 0, waited_s) for waited_s in (0.1, 6, 31)] == [False, False, True]
     assert _is_worth_telling(view, 1, waited_s=6), "another one may take longer"
-    msgspec.structs.force_setattr(first.groups[0], "open", True)
-    msgspec.structs.force_setattr(first.groups[0], "door", {"code": 0})
+    msgspec.structs.force_setattr(first.groups[0], "serving", True)
+    msgspec.structs.force_setattr(first.groups[0], "frontend", {"code_hash": 0})
     assert not _is_worth_telling(view, 0, waited_s=6), "its classes are not loaded yet"
 
 

@@ -50,33 +50,33 @@ tests:
       - {series: 'quorate_members{cluster="shop", instance="db0", role="voter"}', values: "3x30"}
       - {series: 'quorate_members_connected{cluster="shop", instance="db0"}', values: "2x30"}
       - {series: 'quorate_disk_full{cluster="shop", instance="db0"}', values: "1x30"}
-      - series: quorate_service_value{cluster="shop", instance="db0", service="etcd", part="door", name="alarm"}
+      - series: quorate_service_value{cluster="shop", instance="db0", service="etcd", part="frontend", name="alarm"}
         values: "1x30"
-      - series: quorate_service_value{cluster="shop", instance="db0", service="objects", part="door", name="alarm"}
+      - series: quorate_service_value{cluster="shop", instance="db0", service="objects", part="frontend", name="alarm"}
         values: "1x30"
-      - {series: 'quorate_differing_voters{cluster="shop", instance="db0", service="etcd"}', values: "1x30"}
+      - {series: 'quorate_divergent_voters{cluster="shop", instance="db0", service="etcd"}', values: "1x30"}
       - {series: 'quorate_apply_lag_entries{cluster="shop", instance="db0", service="etcd"}', values: "10001x30"}
-      - {series: 'quorate_refills_total{cluster="shop", instance="db0"}', values: "0x10 1x20"}
-      - {series: 'quorate_handovers_total{cluster="shop", instance="db0", reason="disk"}', values: "0x10 1x20"}
-      - {series: 'quorate_handovers_total{cluster="shop", instance="db0", reason="request"}', values: "0x10 1x20"}
-      - {series: 'quorate_log_sync_aside{cluster="shop", instance="db0"}', values: "1x30"}
+      - {series: 'quorate_member_resyncs_total{cluster="shop", instance="db0"}', values: "0x10 1x20"}
+      - {series: 'quorate_leader_transfers_total{cluster="shop", instance="db0", reason="disk"}', values: "0x10 1x20"}
+      - {series: 'quorate_leader_transfers_total{cluster="shop", instance="db0", reason="request"}', values: "0x10 1x20"}
+      - {series: 'quorate_wal_fsync_in_thread{cluster="shop", instance="db0"}', values: "1x30"}
       - {series: 'quorate_leader_changes_total{cluster="shop", instance="db0", service="etcd"}', values: "1+1x30"}
-      - {series: 'quorate_membership_groups_behind{cluster="shop", instance="db0"}', values: "1x30"}
-      - series: quorate_certificate_end_seconds{cluster="shop", instance="db0", listener="peer"}
+      - {series: 'quorate_membership_pending_groups{cluster="shop", instance="db0"}', values: "1x30"}
+      - series: quorate_certificate_expiry_timestamp_seconds{cluster="shop", instance="db0", listener="peer"}
         values: "1209600x30" # the clock of these tests begins at 0
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
-          - {labels: '{alertname="QuorateCertificateEnds"}', value: 1}
-          - {labels: '{alertname="QuorateDataDiffers"}', value: 1}
+          - {labels: '{alertname="QuorateCertificateExpiring"}', value: 1}
+          - {labels: '{alertname="QuorateDataDiverged"}', value: 1}
           - {labels: '{alertname="QuorateDiskFull"}', value: 1}
-          - {labels: '{alertname="QuorateElections"}', value: 1}
+          - {labels: '{alertname="QuorateFrequentLeaderChanges"}', value: 1}
           - {labels: '{alertname="QuorateEtcdFull"}', value: 1}
-          - {labels: '{alertname="QuorateMembersChange"}', value: 1}
-          - {labels: '{alertname="QuorateNodeBehind"}', value: 1}
-          - {labels: '{alertname="QuorateNodeCutOff"}', value: 1}
-          - {labels: '{alertname="QuorateNodeRefilled"}', value: 1}
+          - {labels: '{alertname="QuorateMembershipChangeStuck"}', value: 1}
+          - {labels: '{alertname="QuorateHighApplyLag"}', value: 1}
+          - {labels: '{alertname="QuorateNodePartitioned"}', value: 1}
+          - {labels: '{alertname="QuorateNodeResynced"}', value: 1}
           - {labels: '{alertname="QuorateQuotaReached"}', value: 1}
           - {labels: '{alertname="QuorateSlowDisk"}', value: 1}
           - {labels: '{alertname="QuorateStalls"}', value: 1}

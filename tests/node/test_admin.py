@@ -100,8 +100,8 @@ def test_status_is_json() -> None:
 
 def test_members_are_a_part_of_the_status() -> None:
     told = json.loads(answer("GET", "/members")[1])
-    assert told.keys() == {"cluster", "cluster_id", "version", "under_way", "members"}
-    assert (told["version"], told["under_way"], told["members"][3]["voter"]) == (4, {"1": 3}, False)
+    assert told.keys() == {"cluster", "cluster_id", "version", "pending_groups", "members"}
+    assert (told["version"], told["pending_groups"], told["members"][3]["voter"]) == (4, {"1": 3}, False)
 
 
 def test_metrics_are_prometheus_text() -> None:
@@ -150,40 +150,40 @@ def test_a_healthy_node() -> None:
     [
         ({"groups": [group(role="follower", leader=None)]}, False, False, "zookeeper: no leader is known"),
         ({"groups": [group(), group("cluster", role="follower", leader=None)]}, False, True, ""),
-        ({"log_full": True}, False, False, "the disk is full: writes are refused"),
+        ({"disk_full": True}, False, False, "the disk is full: writes are refused"),
         (FORMING, False, False, "the node is forming: node 2 (127.0.0.1:3183) has not been met yet"),
         ({"state": "joining"}, False, False, "the node is joining"),
         ({"groups": [group(ready=False)]}, True, False, "zookeeper: this node leads and is not ready yet"),
         ({"groups": [group(role="follower", leader=1, ready=False)]}, True, True, ""),
         (
-            {"groups": [group(role="follower", leader=1, ready=False, open=False)]},
+            {"groups": [group(role="follower", leader=1, ready=False, serving=False)]},
             True,
             False,
             "zookeeper: what was committed before the start is not applied yet",
         ),
         (
-            {"groups": [group(role="follower", leader=1, ready=False, open=False, door={"code": 0})]},
+            {"groups": [group(role="follower", leader=1, ready=False, serving=False, frontend={"code_hash": 0})]},
             True,
             False,
             "zookeeper: the code of its objects is not loaded; if that lasts, the log says why",
         ),
         (
-            {"members": [member(0, refilling=True), member(1)]},
+            {"members": [member(0, resyncing=True), member(1)]},
             True,
             False,
             "the node lost its data and is being refilled from its peers",
         ),
-        ({"members": [member(0), member(1, refilling=True)]}, True, True, ""),
+        ({"members": [member(0), member(1, resyncing=True)]}, True, True, ""),
         (
-            {"groups": [group(commit_position=MAX_LAG_ENTRIES + 11, applied_position=10)]},
+            {"groups": [group(commit_index=MAX_LAG_ENTRIES + 11, applied_index=10)]},
             True,
             False,
             "zookeeper: 10001 committed entries are not applied yet",
         ),
-        ({"groups": [group(commit_position=MAX_LAG_ENTRIES + 10, applied_position=10)]}, True, True, ""),
-        ({"groups": [group(differing=[2])]}, False, True, ""),
+        ({"groups": [group(commit_index=MAX_LAG_ENTRIES + 10, applied_index=10)]}, True, True, ""),
+        ({"groups": [group(divergent_voters=[2])]}, False, True, ""),
         (
-            {"groups": [group(differing=[0, 2])]},
+            {"groups": [group(divergent_voters=[0, 2])]},
             False,
             False,
             "zookeeper: this node's data differs from that of others",

@@ -33,7 +33,7 @@ class Story(WholeNodes):
         self.run(self._write("/other"))
 
     def differing(self, node: int) -> list[int]:
-        return self.nodes[node].status()["groups"][0]["differing"]  # type: ignore[no-any-return]
+        return self.nodes[node].status()["groups"][0]["divergent_voters"]  # type: ignore[no-any-return]
 
 
 @pytest.mark.parametrize("leads", [True, False])

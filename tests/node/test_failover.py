@@ -133,10 +133,10 @@ def test_a_node_that_missed_much_is_caught_up_by_snapshot(cluster: WholeNodes) -
 
     cluster.run(write_much())
     leader = cluster.wait_for_leader()
-    assert cluster.nodes[leader].status()["groups"][0]["snapshot_position"] > 1
+    assert cluster.nodes[leader].status()["groups"][0]["snapshot_index"] > 1
     tail = cluster.nodes[leader].status()["groups"][0]
     cluster.start_and_wait(away)
-    cluster.wait_for(lambda: cluster.applied(away) >= tail["applied_position"] or None, limit_s=60)
+    cluster.wait_for(lambda: cluster.applied(away) >= tail["applied_index"] or None, limit_s=60)
     assert len(cluster.store_digests()) == 1
 
 

@@ -282,13 +282,13 @@ def test_refusals_and_changes_are_in_the_audit_log(tokens: NodeConfig) -> None:
     assert lines(file)[0] == {
         "time": "2027-01-15T08:00:00.000Z",
         "listener": "admin",
-        "who": "",
-        "proof": "none",
-        "from": "10.0.0.9",
-        "call": "GET /status",
+        "user": "",
+        "auth_method": "none",
+        "remote_address": "10.0.0.9",
+        "operation": "GET /status",
         "outcome": "unauthorized",
     }
-    assert [(line["who"], line["call"], line.get("about"), line["outcome"]) for line in lines(file)[1:]] == [
+    assert [(line["user"], line["operation"], line.get("details"), line["outcome"]) for line in lines(file)[1:]] == [
         ("bob", "POST /members", None, "forbidden"),
         ("ann", "POST /members", CHANGE, "the quorum would be lost"),
         ("ann", "POST /members", {}, "not this one"),
@@ -307,7 +307,7 @@ def test_a_flood_of_refusals_leaves_room_for_others(tmp_path: Path) -> None:
     logged(settings, flood)
     written = lines(tmp_path / "a.log")
     assert len(written) == audit.REFUSED_AT_ONCE + 1
-    assert (written[-1]["about"], written[-1]["left_out"]) == (CHANGE, 500)
+    assert (written[-1]["details"], written[-1]["dropped"]) == (CHANGE, 500)
 
 
 def test_a_long_audit_log_is_put_aside_and_old_ones_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -315,7 +315,7 @@ def test_a_long_audit_log_is_put_aside_and_old_ones_go(tmp_path: Path, monkeypat
     settings = config(tmp_path, audit={"file": "a.log"})
     for number in range(audit.KEPT_FILES + 3):
         logged(settings, lambda log, n=number: log.note("admin", ANYBODY, "", f"call {n}", "x" * 1_000, "ok"))  # type: ignore[misc]
-    kept = {file.name: [line["call"] for line in lines(file)] for file in tmp_path.iterdir()}
+    kept = {file.name: [line["operation"] for line in lines(file)] for file in tmp_path.iterdir()}
     newest = audit.KEPT_FILES + 2
     older = {f"a.log.{number}": [f"call {newest - number}"] for number in range(1, audit.KEPT_FILES + 1)}
     assert kept == {"a.log": [f"call {newest}"], **older}

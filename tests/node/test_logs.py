@@ -34,4 +34,4 @@ def test_lines(format_: str) -> None:
     assert slow.pop("time").endswith("Z")
     assert slow == {"level": "warning", "node": 2, "logger": "quorate.node.disk", "message": "75 ms\nfor a sync"}
     assert (broken["level"], broken["message"]) == ("error", "broken")
-    assert broken["trace"].endswith("KeyError: 'key'")
+    assert broken["stacktrace"].endswith("KeyError: 'key'")

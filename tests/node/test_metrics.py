@@ -46,10 +46,10 @@ class Page:
 def test_numbers_of_the_status() -> None:
     page = Page()
     assert page("quorate_build_info", version="0.1.0", protocol="raft") == 1
-    assert page("quorate_log_size_bytes") == 99
+    assert page("quorate_wal_size_bytes") == 99
     assert page("quorate_disk_full") == 0
-    assert page("quorate_loop_longest_stall_seconds") == 0.03125
-    assert page("quorate_commit_position", service="zookeeper") == 12345678901
+    assert page("quorate_event_loop_max_stall_seconds") == 0.03125
+    assert page("quorate_commit_index", service="zookeeper") == 12345678901
     assert page("quorate_apply_lag_entries", service="zookeeper") == 1
     assert page("quorate_peer_lag_entries", service="zookeeper", peer="2") == 10
     assert page("quorate_peer_lag_entries", service="cluster", peer="1") == 0
@@ -59,16 +59,16 @@ def test_numbers_of_the_status() -> None:
     assert page("quorate_connections", service="zookeeper") == 2
     assert page("quorate_requests_total", service="zookeeper") == 900
     assert page("quorate_service_value", service="zookeeper", part="store", name="znodes") == 7
-    assert page("quorate_membership_groups_behind") == 1
+    assert page("quorate_membership_pending_groups") == 1
     assert page("quorate_members_connected") == 3
-    assert page("quorate_comparisons_total", service="zookeeper") == 21
-    assert page("quorate_differing_voters", service="zookeeper") == 0
+    assert page("quorate_corruption_checks_total", service="zookeeper") == 21
+    assert page("quorate_divergent_voters", service="zookeeper") == 0
 
 
 def test_each_member_has_one_role() -> None:
-    members = [member(0), member(1, voter=False), member(2, voter=False, refilling=True), member(3, leaving=True)]
+    members = [member(0), member(1, voter=False), member(2, voter=False, resyncing=True), member(3, leaving=True)]
     page = Page(status(members=members))
-    for role in ("voter", "learner", "refilling", "leaving"):
+    for role in ("voter", "learner", "resyncing", "leaving"):
         assert page("quorate_members", role=role) == 1
 
 
@@ -81,7 +81,7 @@ def test_peers_are_the_leaders_to_judge() -> None:
 def test_a_node_without_a_cluster_has_a_page() -> None:
     page = Page(status(**FORMING))
     assert (page("quorate_state", state="forming"), page("quorate_state", state="member")) == (1, 0)
-    assert page("quorate_commit_position", service="zookeeper") is None
+    assert page("quorate_commit_index", service="zookeeper") is None
     assert page("quorate_elections_total", service="zookeeper", outcome="won") == 0
 
 
@@ -90,13 +90,13 @@ def test_histograms() -> None:
     for value_s in (0.0001, 0.00011, 0.3, 99.0):
         metrics.log_sync.observe(value_s)
     page = Page(metrics=metrics)
-    assert page("quorate_log_sync_seconds_bucket", le="0.0001") == 1
-    assert page("quorate_log_sync_seconds_bucket", le="0.00025") == 2
-    assert page("quorate_log_sync_seconds_bucket", le="0.5") == 3
-    assert page("quorate_log_sync_seconds_bucket", le="+Inf") == 4
-    assert page("quorate_log_sync_seconds_count") == 4
-    assert page("quorate_log_sync_seconds_sum") == pytest.approx(99.30021)
-    assert page("quorate_loop_stalls_total") == 0
+    assert page("quorate_wal_fsync_duration_seconds_bucket", le="0.0001") == 1
+    assert page("quorate_wal_fsync_duration_seconds_bucket", le="0.00025") == 2
+    assert page("quorate_wal_fsync_duration_seconds_bucket", le="0.5") == 3
+    assert page("quorate_wal_fsync_duration_seconds_bucket", le="+Inf") == 4
+    assert page("quorate_wal_fsync_duration_seconds_count") == 4
+    assert page("quorate_wal_fsync_duration_seconds_sum") == pytest.approx(99.30021)
+    assert page("quorate_event_loop_stalls_total") == 0
 
 
 def test_a_histogram_counts_what_equals_a_bound_below_it() -> None:
@@ -144,7 +144,10 @@ def test_hand_overs_have_a_reason() -> None:
     metrics = counted()
     metrics.handed_over("disk")
     page = Page(metrics=metrics)
-    assert (page("quorate_handovers_total", reason="disk"), page("quorate_handovers_total", reason="stop")) == (1, 0)
+    assert (
+        page("quorate_leader_transfers_total", reason="disk"),
+        page("quorate_leader_transfers_total", reason="stop"),
+    ) == (1, 0)
 
 
 def test_the_process_is_measured_where_it_is_one() -> None:
@@ -188,7 +191,7 @@ def documented() -> dict[str, tuple[str, tuple[str, ...]]]:
 
 def exposed() -> dict[str, tuple[str, tuple[str, ...]]]:
     shown = {}
-    outstanding = group(door={"connections": 2, "requests": 900, "watches": 5, "events": 11, "outstanding": 1})
+    outstanding = group(frontend={"connections": 2, "requests": 900, "watches": 5, "events": 11, "in_flight": 1})
     for family in Page(status(groups=[outstanding]), process=True).families:
         assert family.samples, f"{family.name} has no sample here, so its labels cannot be compared"
         name = f"{family.name}_total" if family.type == "counter" else family.name

@@ -139,9 +139,9 @@ def test_a_snapshot_that_finds_no_room_leaves_nothing_behind(monkeypatch: pytest
         broken.setattr(SnapshotWriter, "__init__", no_room)
         cluster.run(_call(node.snapshotter.ask))
         cluster.pass_time(1)
-    assert node.status()["groups"][0]["snapshot_position"] == 0
+    assert node.status()["groups"][0]["snapshot_index"] == 0
     cluster.run(_call(node.snapshotter.ask))
-    cluster.wait_for(lambda: node.status()["groups"][0]["snapshot_position"] or None)
+    cluster.wait_for(lambda: node.status()["groups"][0]["snapshot_index"] or None)
     assert not node.failed.done()
     assert [name for name in disk.list("snapshots") if name.endswith(".partial")] == []
     cluster.close()
@@ -213,7 +213,7 @@ def test_after_a_bug_a_node_vouches_for_nothing(monkeypatch: pytest.MonkeyPatch)
     write_much(cluster, leader, 5)
     (node, error) = ended.pop()
     assert (node, type(error)) == (follower, AssertionError) and not ended
-    believed = cluster.nodes[leader].status()["groups"][0]["peer_positions"][str(follower)]
+    believed = cluster.nodes[leader].status()["groups"][0]["match_indexes"][str(follower)]
     disk = cluster.disks[follower]
     _, recovery = Log.open(disk, segment_bytes=1 << 16)
     positions = [entry.position for entry in recovery.groups[1].entries]

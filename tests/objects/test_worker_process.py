@@ -174,7 +174,7 @@ class Speaker(quorate.Object):
     sold, failed = map(json.loads, capfd.readouterr().err.splitlines())
     assert (sold["level"], sold["node"], sold["logger"], sold["message"]) == ("info", 2, "shop", "sold 3")
     assert failed["message"] == "Speaker.speak of '1' failed"
-    assert failed["trace"].endswith("ZeroDivisionError: division by zero")
+    assert failed["stacktrace"].endswith("ZeroDivisionError: division by zero")
 
 
 def test_a_process_that_cannot_be_started_is_started_later(

@@ -103,12 +103,12 @@ class Status:
     applied_position: int
     commit_position: int
     snapshot_position: int
-    log_full: bool
+    disk_full: bool
     raw: Mapping[str, Any]
 
     def reign(self) -> int:
         """The number of the leadership: Raft's term, ZAB's epoch, the round of Paxos' ballot."""
-        _, _, number = self.raw["groups"][0]["leadership"].partition(" ")
+        _, _, number = self.raw["groups"][0]["term_label"].partition(" ")
         return int(number.partition(".")[0])
 
 
@@ -220,18 +220,16 @@ class Node:
         if raw is None:
             return None
         # A node that is forming or joining has no groups yet.
-        group = next(
-            iter(raw["groups"]), dict.fromkeys(("applied_position", "commit_position", "snapshot_position"), 0)
-        )
+        group = next(iter(raw["groups"]), dict.fromkeys(("applied_index", "commit_index", "snapshot_index"), 0))
         return Status(
             role=raw["role"],
             leader=raw["leader"],
-            generation=raw["generation"],
+            generation=raw["term"],
             ready=raw["ready"],
-            applied_position=group["applied_position"],
-            commit_position=group["commit_position"],
-            snapshot_position=group["snapshot_position"],
-            log_full=raw["log_full"],
+            applied_position=group["applied_index"],
+            commit_position=group["commit_index"],
+            snapshot_position=group["snapshot_index"],
+            disk_full=raw["disk_full"],
             raw=raw,
         )
 
@@ -358,7 +356,7 @@ class Cluster:
         def look() -> Node | None:
             leader = self._find_leader()
             members = leader.ask("/members") if leader is not None else None
-            if leader is None or members is None or members["under_way"]:
+            if leader is None or members is None or members["pending_groups"]:
                 return None
             found = {member["node"]: member["voter"] for member in members["members"] if not member["leaving"]}
             if found != {**dict.fromkeys(voters, True), **dict.fromkeys(learners, False)}:
@@ -419,7 +417,7 @@ class Cluster:
                 status is not None
                 and status.leader == leader.node
                 and status.applied_position >= leader_status.commit_position
-                and all(group["open"] for group in status.raw["groups"])
+                and all(group["serving"] for group in status.raw["groups"])
                 for status in statuses
             )
             return leader if caught_up else None

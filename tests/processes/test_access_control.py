@@ -154,7 +154,7 @@ def test_an_observer_is_denied_objects_and_znodes(node: SecuredNode) -> None:
     eventually(
         lambda: (
             {"objects", "zookeeper"}
-            <= {entry["listener"] for entry in audit_entries(node.folder / "data") if entry["who"] == "prometheus"}
+            <= {entry["listener"] for entry in audit_entries(node.folder / "data") if entry["user"] == "prometheus"}
         ),
         "the refusals are in the audit log",
     )
@@ -195,7 +195,7 @@ def test_quorate_up_requires_the_operator_token_on_the_etcd_port_and_survives_no
             lambda: [entry for entry in audit_entries(up.data / "node-0" / "data") if entry["outcome"] == "ok"],
             "the change is in the audit log",
         )
-        assert (entry["call"], entry["who"], entry["proof"]) == ("Cluster/MemberAdd", "operator", "token")
+        assert (entry["operation"], entry["user"], entry["auth_method"]) == ("Cluster/MemberAdd", "operator", "token")
         assert "SIGHUP" not in up.said()
     finally:
         up.stop()

@@ -341,7 +341,7 @@ def test_full_disks_refuse_writes_and_serve_reads_until_there_is_room(
     client.sync("/before")
     assert states == [], "the connection stays"
     leader = cluster.leader()
-    assert leader.require_status().log_full
+    assert leader.require_status().disk_full
     leader.wait_for_log("the disk is full")
 
     # A node starts on a full disk, and a full disk does not keep the others from electing: votes still fit.
@@ -358,7 +358,7 @@ def test_full_disks_refuse_writes_and_serve_reads_until_there_is_room(
     for disk in small_disks:
         disk.make_room()
     cluster.wait_ready()
-    eventually(lambda: not any(node.require_status().log_full for node in cluster.nodes), "there is room again")
+    eventually(lambda: not any(node.require_status().disk_full for node in cluster.nodes), "there is room again")
     client.retry(client.set, "/before", b"2")
     for node in cluster.nodes:
         again = cluster.client([node])
@@ -380,7 +380,7 @@ def test_a_follower_with_a_full_disk_holds_nobody_up_and_catches_up_later(
         if number % 20 == 0:
             disk.fill()
         client.set("/counted", b"%d" % number * 100)
-    eventually(lambda: poor.require_status().log_full, "the follower's disk is full")
+    eventually(lambda: poor.require_status().disk_full, "the follower's disk is full")
     poor.wait_for_log("the disk is full")
     assert poor.require_status().commit_position < cluster.leader().require_status().commit_position
 
@@ -409,7 +409,7 @@ def test_a_leader_whose_followers_disks_are_full_refuses_writes_too(
             client.set("/before", b"2")
         assert client.get("/before")[0] == b"1"
     assert states == [], "the connection stays"
-    assert not leader.require_status().log_full
+    assert not leader.require_status().disk_full
 
     small_disks[cluster.followers()[0].node].make_room()
     eventually(lambda: succeeds(client, "/before"), "one follower with room is enough for writes")

@@ -258,7 +258,9 @@ def test_two_thousand_idle_connections(cluster: Cluster, with_session: bool) -> 
             for client in clients[::100]:
                 assert client.call(get_data_body(1, "/others"))[0] == 0
         status = eventually(
-            lambda: found if (found := node.require_status().raw["groups"][0]["door"])["connections"] >= 2000 else None,
+            lambda: (
+                found if (found := node.require_status().raw["groups"][0]["frontend"])["connections"] >= 2000 else None
+            ),
             "the node counts its connections",
         )
         assert status["connections"] < 2010
@@ -278,7 +280,7 @@ def test_more_connections_than_allowed_are_turned_away(make_cluster: MakeCluster
         assert send_and_see_it_closed(node.config.listen.zookeeper, frame(connect_body(10_000))) == b""
         node.wait_for_log("one more than the 20 that are allowed")
         assert kept.connected
-    eventually(lambda: node.require_status().raw["groups"][0]["door"]["connections"] == 1, "room is made")
+    eventually(lambda: node.require_status().raw["groups"][0]["frontend"]["connections"] == 1, "room is made")
     with RawClient(node.config.listen.zookeeper) as late:
         assert late.open_session(10_000) == 10_000
 

@@ -124,7 +124,7 @@ def test_an_operator_deletes_a_key_after_a_question(operator: Page, client: quor
 def test_view_reflects_a_write_that_follows_a_cached_response(operator: Page, client: quorate.Client) -> None:
     fetch_locks = """async () => {
         const { ask } = await import(new URL("node.js", document.querySelector("script[src]").src));
-        return JSON.stringify(await ask("/-/data?service=etcd&view=lines"));
+        return JSON.stringify(await ask("/-/data?service=etcd&view=locks"));
     }"""
     assert "uncached" not in operator.evaluate(fetch_locks)
     with client.lock("uncached"):

@@ -83,9 +83,9 @@ def test_the_rehearsal(tmp_path: Path) -> None:
     assert "the node does not know you" in said
     assert not missing((tmp_path / "metrics.txt").read_text()), "alerts and dashboard ask for them"
     written, *refused = map(json.loads, re.findall(r"^\{.*\}$", said, re.MULTILINE))
-    assert (written["who"], written["proof"], written["call"]) == ("shop", "certificate", "KV/Put")
-    assert written["about"] == {"key": "greeting"}
-    assert {(line["listener"], line["who"]) for line in refused} == {("etcd", ""), ("peer", "")}
+    assert (written["user"], written["auth_method"], written["operation"]) == ("shop", "certificate", "KV/Put")
+    assert written["details"] == {"key": "greeting"}
+    assert {(line["listener"], line["user"]) for line in refused} == {("etcd", ""), ("peer", "")}
 
 
 @pytest.mark.processes

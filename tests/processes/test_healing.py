@@ -125,7 +125,7 @@ def test_while_one_node_is_refilled_another_that_is_damaged_does_not_vote_either
 
         def is_learner() -> bool | None:
             members = keeper.ask("/members")
-            return any(m["node"] == first.node and m["refilling"] for m in members["members"]) if members else None
+            return any(m["node"] == first.node and m["resyncing"] for m in members["members"]) if members else None
 
         eventually(is_learner, f"node {first.node} is let in as a learner", every_s=0.001)
         first.suspend()

@@ -86,7 +86,7 @@ def test_an_authority_is_replaced_without_an_election(make_cluster: MakeCluster,
     leader = cluster.start().wait_ready()
     for node in cluster.nodes:
         eventually(partial(sees_all, node), "all are connected")
-    leaderships = [group["leadership"] for group in leader.require_status().raw["groups"]]
+    leaderships = [group["term_label"] for group in leader.require_status().raw["groups"]]
     authorities = (used / "ca.pem").read_bytes(), (new / "ca.pem").read_bytes()
     certificates = {file.name: file.read_bytes() for file in new.glob("node-*")}
     changes = ({"ca.pem": b"".join(authorities)}, certificates, {"ca.pem": authorities[1]})
@@ -98,7 +98,7 @@ def test_an_authority_is_replaced_without_an_election(make_cluster: MakeCluster,
         for node in cluster.nodes:
             eventually(partial(are_renewed, node, 2 * number), "every node has made its links anew")
     eventually(partial(sees_all, leader), "all are connected")
-    assert [group["leadership"] for group in leader.require_status().raw["groups"]] == leaderships
+    assert [group["term_label"] for group in leader.require_status().raw["groups"]] == leaderships
     assert not any("its certificate is trusted no more" in node.log_text() for node in cluster.nodes)
 
 

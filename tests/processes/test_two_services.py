@@ -164,7 +164,7 @@ def test_a_survivor_goes_on_with_both(cluster: Cluster, make_cluster: MakeCluste
 
 
 def applied(node: Node) -> list[int]:
-    return [group["applied_position"] for group in node.require_status().raw["groups"]]
+    return [group["applied_index"] for group in node.require_status().raw["groups"]]
 
 
 # --- through `quorate up` ---------------------------------------------------------------------

@@ -41,8 +41,8 @@ class Shown:
         while True:
             page = self.run(self.of(service).entries(folder, start, search))
             assert len(page.entries) <= PAGE
-            found += [(entry.name, entry.below) for entry in page.entries]
-            start = page.more.encode("latin-1")
+            found += [(entry.name, entry.descendants) for entry in page.entries]
+            start = page.next.encode("latin-1")
             if not start:
                 return found
 
@@ -86,7 +86,7 @@ def test_a_key_has_a_history_until_it_is_compacted(server: quorate.Server, clien
     shown = Shown(server)
     revisions = [client.put("price", str(number)) for number in range(4)]
     item = shown.run(shown.of("etcd").item(b"price", True))
-    assert item is not None and item.value == "3" and item.facts["version"] == 4
+    assert item is not None and item.value == "3" and item.metadata["version"] == 4
     assert [(former.revision, former.value) for former in item.history] == [*zip(revisions, "0123", strict=True)][::-1]
     hidden = shown.run(shown.of("etcd").item(b"price", False))
     assert hidden is not None and hidden.value is None and {former.value for former in hidden.history} == {None}
@@ -108,12 +108,12 @@ def test_who_holds_and_who_waits(server: quorate.Server, client: quorate.Client)
             waiting = threading.Thread(target=lambda: bob.lock("printer", timeout=30).acquire())
             waiting.start()
             line = eventually(lambda: found if (found := lines()["lock", "printer"]).length == 2 else None, "bob waits")
-            assert [place.who for place in line.places] == ["ann", "bob"] and line.holders == 1
-            assert line.places[0].token == lock.token
+            assert [place.owner for place in line.claims] == ["ann", "bob"] and line.holders == 1
+            assert line.claims[0].token == lock.token
             lock.release()
             waiting.join()
-            assert [place.who for place in lines()["lock", "printer"].places] == ["bob"]
-        assert lines()["election", "boss"].places[0].who == "ann:80"
+            assert [place.owner for place in lines()["lock", "printer"].claims] == ["bob"]
+        assert lines()["election", "boss"].claims[0].owner == "ann:80"
         assert lines()["queue", "mail/out"].counts == {"waiting": 1, "later": 1, "taken": 1, "dead": 0}
         sessions = shown.run(shown.of("etcd").sessions())
         assert any(key.startswith("quorate/elections/boss/") for each in sessions.sessions for key in each.keys)
@@ -137,7 +137,7 @@ def test_znodes_and_their_locks(server: quorate.Server) -> None:
         assert item is not None and item.value == '{"a": 1}'
         with zookeeper.Lock("/locks/ledger", "accounts"):
             [line] = shown.run(case.lines())
-            assert (line.kind, line.path, line.places[0].who) == ("lock", "/locks/ledger", "accounts")
+            assert (line.kind, line.path, line.claims[0].owner) == ("lock", "/locks/ledger", "accounts")
             [session] = shown.run(case.sessions()).sessions
             assert session.count == 1
         assert shown.run(case.delete(b"/shop/000")) == "not empty"

@@ -325,7 +325,7 @@ def test_nodes_take_snapshots_when_asked() -> None:
     stage.pass_time(0.5)
     assert stage.count("snapshot") == 3
     for node in range(3):
-        assert stage.cluster.nodes[node].status()["groups"][0]["snapshot_position"] > 0
+        assert stage.cluster.nodes[node].status()["groups"][0]["snapshot_index"] > 0
 
 
 @pytest.mark.parametrize("nodes", [3, 5])

@@ -142,7 +142,7 @@ def test_each_outcome_has_its_status() -> None:
         (0, Status.REFUSED, b"no leader is known"),
         (2, Status.UNKNOWN, b""),
     ]
-    assert stage.door.summary() == {"connections": 1, "requests": 3, "outstanding": 0}
+    assert stage.door.summary() == {"connections": 1, "requests": 3, "in_flight": 0}
 
 
 @pytest.mark.parametrize("frame", [encode_request(1, bytes(993)), b"\0\0\0\7", b"GET / HTTP/1.1\r\n\r\n"])
@@ -244,7 +244,7 @@ def test_a_client_is_told_the_outcome() -> None:
     stage = Stage()
     client = _client(stage)
     done, refused, lost = (_call(stage, client, command) for command in (b"a", b"b", b"c"))
-    assert stage.door.summary() == {"connections": 1, "requests": 3, "outstanding": 3}
+    assert stage.door.summary() == {"connections": 1, "requests": 3, "in_flight": 3}
     stage.on_server(stage.door.applied, [b"result"], stage.group.waiters[:1])
     stage.on_server(stage.door.refused, stage.group.waiters[1:2], Why.DISK_FULL)
     stage.on_server(stage.door.lost, stage.group.waiters[2:])

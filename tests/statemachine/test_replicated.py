@@ -54,7 +54,7 @@ async def snapshot_of(node: quorate.Replicated[Any]) -> None:
     """Until one was taken of the class's state."""
     while True:
         (group,) = (group for group in node.status()["groups"] if group["service"] == "statemachine")
-        if group["snapshot_position"]:
+        if group["snapshot_index"]:
             return
         await asyncio.sleep(0.01)
 
@@ -523,7 +523,7 @@ def test_a_snapshot_that_does_not_fit_the_class_is_no_damage(tmp_path: Path, pee
 
     async def shop() -> None:
         async with node_with(Stock) as node:
-            while not node.status()["groups"] or not node.status()["groups"][0]["snapshot_position"]:
+            while not node.status()["groups"] or not node.status()["groups"][0]["snapshot_index"]:
                 await node.submit(Stock.add, "x" * 50_000)
         with pytest.raises(
             quorate.StateMachineFailed, match="a snapshot does not fit Texts: Expected `str`, got `int`"

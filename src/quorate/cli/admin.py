@@ -21,6 +21,7 @@ import msgspec
 from quorate.cli.access import Access
 from quorate.net.principal import principal_of
 from quorate.node.addresses import WILDCARD_HOSTS, Address, parse_address
+from quorate.node.legacy_status import from_legacy
 from quorate.node.protection import is_loopback
 from quorate.services.etcd.options import ADMIN_METHOD
 
@@ -51,7 +52,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
     admin: str | None = None
     connected: bool = False
     voter: bool = True
-    refilling: bool = False
+    resyncing: bool = False
     """It lost its data folder and votes again as soon as it has caught up."""
     leaving: bool = False
     """Removed, but some group has not followed yet."""
@@ -65,7 +66,7 @@ class Membership(msgspec.Struct, frozen=True):
     """How far the decisions about the members are."""
 
     version: int = 0
-    under_way: Mapping[str, int] = {}
+    pending_groups: Mapping[str, int] = {}
     """Groups that have not followed to `version`, and which version they have."""
     cluster_id: str | None = None
 
@@ -75,7 +76,7 @@ class Members(msgspec.Struct, frozen=True):
 
     cluster: str
     version: int
-    under_way: Mapping[str, int]
+    pending_groups: Mapping[str, int]
     members: tuple[MemberStatus, ...]
     cluster_id: str | None = None
 
@@ -90,29 +91,29 @@ class GroupStatus(msgspec.Struct, frozen=True):
     service: str
     role: str
     leader: int | None
-    generation: int
+    term: int
     ready: bool
-    commit_position: int
-    applied_position: int
+    commit_index: int
+    applied_index: int
     protocol: str = "raft"
-    leadership: str = ""
+    term_label: str = ""
     """The generation in the protocol's own words; empty from a node that knows one protocol only."""
     snapshot_bytes: int = 0
     voters: tuple[int, ...] = ()
     old_voters: tuple[int, ...] = ()
     """Not empty while one set of voters takes over from the other: both must decide."""
-    differing: tuple[int, ...] = ()
+    divergent_voters: tuple[int, ...] = ()
     """Voters that hold other data than most do; all of them in a tie."""
     store: Mapping[str, Any] = {}
     """Counts that describe the service's state."""
-    door: Mapping[str, Any] = {}
+    frontend: Mapping[str, Any] = {}
     """What the service tells of its clients there."""
-    open: bool = True
+    serving: bool = True
     """The node serves clients."""
 
     def in_own_words(self) -> tuple[str, str]:
         """The leadership that the node follows: what the protocol calls it, and which it is."""
-        word, _, number = (self.leadership or f"term {self.generation}").partition(" ")
+        word, _, number = (self.term_label or f"term {self.term}").partition(" ")
         return word, number
 
 
@@ -124,7 +125,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     protocol: str
     role: str
     leader: int | None
-    generation: int
+    term: int
     ready: bool
     members: tuple[MemberStatus, ...]
     groups: tuple[GroupStatus, ...]
@@ -134,8 +135,8 @@ class NodeStatus(msgspec.Struct, frozen=True):
     """forming, joining or member."""
     waiting_for: str | None = None
     membership: Membership = Membership()
-    log_bytes: int = 0
-    log_full: bool = False
+    wal_bytes: int = 0
+    disk_full: bool = False
     endpoints: Mapping[str, str] = {}
     settings: Mapping[str, Any] | None = None
     """The node's configuration, in the shape of the TOML file.  None if the node is too old to report it."""
@@ -143,7 +144,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     """Listener -> what restricts access to it (`config.protections`)."""
     trusted_cas: Mapping[str, tuple[str, ...]] = {}
     """Listener -> SHA-256 fingerprints of the CAs whose certificates it accepts."""
-    certificates_end: Mapping[str, float] = {}
+    certificate_expiry_s: Mapping[str, float] = {}
     """Listener -> when its certificate ends, in Unix time."""
 
 
@@ -338,8 +339,8 @@ ANYBODY = Access()
 
 def _decode(body: bytes, shape: type[_Answer]) -> _Answer:
     try:
-        return msgspec.json.decode(body, type=shape)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        return msgspec.convert(from_legacy(msgspec.json.decode(body)), shape)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise NoAnswer(f"it answers, but not like a Quorate node's admin listener ({error})") from error
 
 

@@ -126,7 +126,7 @@ class Settling:
                 if members is not None and members.version >= self.version:
                     progress.clear()
                     self._tell(members)
-                    if not members.under_way and complete(members):
+                    if not members.pending_groups and complete(members):
                         return members
                 if loop.time() >= deadline_s:
                     return None
@@ -142,7 +142,7 @@ class Settling:
             return "no node answers that knows of the change"
         parts = [
             f"group {self._name(group)} is at version {version} of {latest.version}"
-            for group, version in latest.under_way.items()
+            for group, version in latest.pending_groups.items()
         ]
         parts += [f"node {m.node} has not come yet" for m in latest.members if not m.incarnation]
         parts += [f"node {m.node} is not connected" for m in latest.members if m.incarnation and not m.connected]
@@ -154,7 +154,7 @@ class Settling:
     def _tell(self, members: Members) -> None:
         """Say which groups have settled since the last time."""
         for group in self._names:
-            if group not in members.under_way and self._told.get(group) != members.version:
+            if group not in members.pending_groups and self._told.get(group) != members.version:
                 self._told[group] = members.version
                 click.echo(f"group {self._name(group)}: settled at version {members.version}")
 

@@ -90,17 +90,19 @@ class ClusterView:
 
     def refusals(self) -> list[str]:
         """Why clients that find their leader are refused, for people: a sentence each."""
-        full = [f"node {status.node} refuses writes: its disk is full" for status in self.statuses() if status.log_full]
+        full = [
+            f"node {status.node} refuses writes: its disk is full" for status in self.statuses() if status.disk_full
+        ]
         waiting = [
             f"node {led.leader} leads {service} and is not ready for requests yet"
             for service, led in self.leaders().items()
             if led is not None and not led.ready
         ]
         alarms = {
-            _explain_alarm(group.service, by_client=bool(group.door.get("raised_alarms")))
+            _explain_alarm(group.service, by_client=bool(group.frontend.get("raised_alarms")))
             for status in self.statuses()
             for group in status.groups
-            if group.door.get("alarm")
+            if group.frontend.get("alarm")
         }
         return full + waiting + sorted(alarms)
 
@@ -128,8 +130,8 @@ class ClusterView:
         in_doubt: dict[str, set[int]] = {}
         for status in self.statuses():
             for group in status.groups:
-                if group.differing:
-                    in_doubt.setdefault(group.service, set()).update(group.differing)
+                if group.divergent_voters:
+                    in_doubt.setdefault(group.service, set()).update(group.divergent_voters)
         return [
             f"{service}: nodes hold different data; in doubt is that of node {' and '.join(map(str, sorted(nodes)))}"
             for service, nodes in in_doubt.items()
@@ -138,22 +140,24 @@ class ClusterView:
     def paused_outbound_requests(self) -> int | None:
         """Return the number of pending outbound requests if a restore has paused them, otherwise None."""
         groups = [group for status in self.statuses() for group in status.groups if "outbound_paused" in group.store]
-        newest = max(groups, key=lambda group: group.applied_position, default=None)
+        newest = max(groups, key=lambda group: group.applied_index, default=None)
         return int(newest.store["outbound_requests"]) if newest and newest.store["outbound_paused"] else None
 
     def other_code(self) -> list[str]:
         """Nodes that serve objects with other classes than the leader does, for people: a sentence each."""
-        groups = {status.node: group for status in self.statuses() for group in status.groups if "code" in group.door}
+        groups = {
+            status.node: group for status in self.statuses() for group in status.groups if "code_hash" in group.frontend
+        }
         leader = next((node for node, group in groups.items() if group.leader == node), None)
         if leader is None:
             return []
-        code = groups[leader].door["code"]
+        code = groups[leader].frontend["code_hash"]
         return [
             f"node {node} serves other code than node {leader}, which leads: start it again with the same file"
-            if group.door["code"]
+            if group.frontend["code_hash"]
             else f"node {node} has not loaded the code of its objects. If that lasts, its log says why"
             for node, group in groups.items()
-            if group.door["code"] != code
+            if group.frontend["code_hash"] != code
         ]
 
     def agreement(self, group_id: int) -> Agreement | None:
@@ -166,22 +170,22 @@ class ClusterView:
         for leader, led in groups:
             if led.role != "leader" or not led.voters:
                 continue
-            followers = [node for node, g in groups if g.leader == leader and g.generation == led.generation]
+            followers = [node for node, g in groups if g.leader == leader and g.term == led.term]
             if quorum(led).is_quorum(followers):
-                return Agreement(leader, led.generation, led.ready, led.in_own_words())
+                return Agreement(leader, led.term, led.ready, led.in_own_words())
         return None
 
     def voters(self) -> tuple[int, ...]:
         """Who votes, as the node that is furthest in the first service's group says; none while forming."""
         groups = [status.groups[0] for status in self.statuses() if status.groups]
-        return max(groups, key=lambda group: (group.generation, group.commit_position)).voters if groups else ()
+        return max(groups, key=lambda group: (group.term, group.commit_index)).voters if groups else ()
 
     def highest_commits(self) -> dict[int, int]:
         """Each group's highest commit position that any node knows."""
         highest: dict[int, int] = {}
         for status in self.statuses():
             for group in status.groups:
-                highest[group.group] = max(highest.get(group.group, 0), group.commit_position)
+                highest[group.group] = max(highest.get(group.group, 0), group.commit_index)
         return highest
 
 

@@ -259,7 +259,7 @@ class _Cluster:
 
 
 def _applied(status: NodeStatus) -> int:
-    return max((group.applied_position for group in status.groups[:1]), default=-1)
+    return max((group.applied_index for group in status.groups[:1]), default=-1)
 
 
 @contextlib.asynccontextmanager

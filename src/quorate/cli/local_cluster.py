@@ -235,7 +235,7 @@ def _is_worth_telling(view: ClusterView, first: int, waited_s: float) -> bool:
         (status.node, group.service): group.leader
         for status in view.statuses()
         for group in status.groups
-        if group.open and group.door.get("code") != 0  # of objects, which is not loaded yet
+        if group.serving and group.frontend.get("code_hash") != 0  # of objects, which is not loaded yet
     }
     nodes = {node.node for node in view.nodes}
     if waited_s > STRAGGLER_PATIENCE_S:

@@ -128,7 +128,7 @@ def lags(view: ClusterView) -> dict[int, int]:
     """Entries by which each node that answers is behind, in the group where that is most."""
     highest = view.highest_commits()
     return {
-        status.node: max(highest[group.group] - group.applied_position for group in status.groups)
+        status.node: max(highest[group.group] - group.applied_index for group in status.groups)
         for status in view.statuses()
         if status.groups
     }
@@ -142,7 +142,7 @@ def as_data(view: ClusterView) -> dict[str, object]:
         "cluster": status.cluster,
         "cluster_id": status.cluster_id,
         "version": status.membership.version,
-        "under_way": dict(status.membership.under_way),
+        "pending_groups": dict(status.membership.pending_groups),
         "members": [
             {
                 "node": m.node,
@@ -162,8 +162,8 @@ def as_data(view: ClusterView) -> dict[str, object]:
 def role_of(member: MemberStatus) -> str:
     if member.leaving:
         return "leaving"
-    if member.refilling:
-        return "refilling"
+    if member.resyncing:
+        return "resyncing"
     return "voter" if member.voter else "learner"
 
 
@@ -192,7 +192,7 @@ def as_text(view: ClusterView) -> str:
     lines = [f"cluster {status.cluster} ({about})", "", render_table(heads, rows, right=frozenset({"lag"}))]
     notes = [
         f"under way: group {group_name(status, group)} is at version {version} of {membership.version}"
-        for group, version in membership.under_way.items()
+        for group, version in membership.pending_groups.items()
     ]
     notes += [
         f"node {answer.node} is {answer.state}: {answer.waiting_for or 'it waits for the others'}"

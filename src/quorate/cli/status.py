@@ -63,16 +63,16 @@ def as_data(view: ClusterView) -> dict[str, object]:
     """The JSON of `--json`."""
     return {
         "quorum": view.is_led(),
-        "refusals": view.refusals(),
-        "differences": view.differences(),
+        "write_rejections": view.refusals(),
+        "divergences": view.differences(),
         "outbound_paused": view.paused_outbound_requests() is not None,
         "partitions": view.partitions(),
-        "more_open": more_open(view),
+        "less_protected": more_open(view),
         "services": {
             service: {
                 "leader": led.leader,
-                "generation": led.generation,
-                "leadership": " ".join(led.term),
+                "term": led.generation,
+                "term_label": " ".join(led.term),
                 "ready": led.ready,
             }
             if led
@@ -146,7 +146,7 @@ def _problems(view: ClusterView) -> Iterator[str]:
         if status.state != "member":
             yield f"node {status.node} is {status.state}: {status.waiting_for or 'it waits for the others'}"
     for status in view.statuses():
-        end_s = min(status.certificates_end.values(), default=math.inf)
+        end_s = min(status.certificate_expiry_s.values(), default=math.inf)
         if end_s < time.time() + RENEWAL_S:
             end = datetime.fromtimestamp(end_s, UTC)
             yield f"the certificate of node {status.node} ends on {end:%Y-%m-%d at %H:%M} UTC: give it a new one"
@@ -165,9 +165,9 @@ def _problems(view: ClusterView) -> Iterator[str]:
         yield "no leader of the cluster's own group is followed by a quorum: the members cannot be changed now"
     newest = view.newest()
     for member in newest.members:
-        if member.refilling:
+        if member.resyncing:
             yield f"node {member.node} is being refilled: it votes again when it has caught up"
-    if newest.membership.under_way:
+    if newest.membership.pending_groups:
         yield f"a change of the members is under way (version {newest.membership.version}): see `quorate member list`"
 
 
@@ -176,7 +176,7 @@ def _rows(view: NodeView, highest: dict[int, int]) -> list[list[str]]:
     if view.answer is None:
         return [[str(view.node), "", "unreachable", *["-"] * 7, admin]]
     status = view.answer.status
-    log = show_bytes(status.log_bytes)
+    log = show_bytes(status.wal_bytes)
     groups = [group for group in status.groups if group.group != CLUSTER_GROUP]
     if status.state != "member" or not groups:
         return [[str(status.node), "", status.state, *["-"] * 4, log, "-", "-", admin]]
@@ -186,9 +186,9 @@ def _rows(view: NodeView, highest: dict[int, int]) -> list[list[str]]:
             group.service,
             group.role,
             group.in_own_words()[1],
-            f"{group.commit_position:,}",
-            f"{group.applied_position:,}",
-            f"{highest[group.group] - group.applied_position:,}",
+            f"{group.commit_index:,}",
+            f"{group.applied_index:,}",
+            f"{highest[group.group] - group.applied_index:,}",
             log,
             show_bytes(group.snapshot_bytes) if group.snapshot_bytes else "-",
             status.endpoints.get(group.service, "?"),

@@ -89,7 +89,7 @@ def members_of(status: Mapping[str, Any]) -> dict[str, Any]:
         "cluster": status["cluster"],
         "cluster_id": status["cluster_id"],
         "version": membership["version"],
-        "under_way": membership["under_way"],
+        "pending_groups": membership["pending_groups"],
         "members": status["members"],
     }
 

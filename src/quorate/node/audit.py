@@ -34,22 +34,22 @@ REFUSED_AT_ONCE: Final = 1_000
 REFUSED_A_SECOND: Final = 1
 
 
-class Entry(msgspec.Struct, omit_defaults=True, rename={"origin": "from"}):
+class Entry(msgspec.Struct, omit_defaults=True):
     """A line.  `time` is in Unix milliseconds until it is written."""
 
     time: int | str
     listener: str
-    who: str
+    user: str
     """Empty for somebody unknown."""
-    proof: str
-    origin: str
+    auth_method: str
+    remote_address: str
     """The client's address."""
-    call: str
-    about: object = None
+    operation: str
+    details: object = None
     """The request's keys, path or members."""
     outcome: str = ""
     """ "ok", or why not."""
-    left_out: int = 0
+    dropped: int = 0
     """Lines before this one."""
 
 

@@ -109,7 +109,7 @@ class Console:
         # The stream is asked for with the key of who only looks, whatever else its holder may do.
         held = self._gate.badges.holder_of(cookie_of(request), request.headers.get(KEY, ""))
         most = visitor.right if held is None else max(visitor.right, RIGHTS[held.kind])
-        who = {"who": visitor.principal.name, "may_change": most >= Right.CHANGE}
+        who = {"user": visitor.principal.name, "may_change": most >= Right.CHANGE}
         return Stream("text/event-stream", self._lookout.follow({**self._hello, **who}))
 
     # --- who it is ---------------------------------------------------------------------------
@@ -155,12 +155,12 @@ class Console:
                 found = case.entries(as_bytes(path), as_bytes(after), as_bytes(search))
             case "item":
                 found = case.item(as_bytes(path), sees_values)
-            case "lines":
+            case "locks":
                 found = case.lines()
             case "sessions":
                 found = case.sessions()
             case _:
-                raise BadRequest(f"view={view!r}: there are entries, item, lines and sessions")
+                raise BadRequest(f"view={view!r}: there are entries, item, locks and sessions")
         answer = Answer(HTTPStatus.OK, "application/json", msgspec.json.encode(await found))
         if view != "item":  # which is large, and seldom asked for twice
             if len(self._kept) >= MAX_KEPT:

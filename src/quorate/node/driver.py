@@ -124,11 +124,11 @@ class Driver:
         """The log's part of the node's status."""
         log, policy = self._log, self._policy
         return {
-            "log_bytes": log.size_bytes(),
-            "log_segments": len(log.segments()),
-            "log_full": log.full,
-            "log_sync_ms": round(policy.estimate_ms, 3),
-            "log_sync_aside": policy.aside,
+            "wal_bytes": log.size_bytes(),
+            "wal_segments": len(log.segments()),
+            "disk_full": log.full,
+            "wal_fsync_ms": round(policy.estimate_ms, 3),
+            "wal_fsync_in_thread": policy.aside,
         }
 
     # --- GroupHost ---------------------------------------------------------------------------

@@ -42,27 +42,27 @@ def _reasons(status: Mapping[str, Any]) -> list[str]:
     if status["state"] != "member":
         waiting = f": {status['waiting_for']}" if status["waiting_for"] else ""
         reasons.append(f"the node is {status['state']}{waiting}")
-    if any(member["node"] == status["node"] and member["refilling"] for member in status["members"]):
+    if any(member["node"] == status["node"] and member["resyncing"] for member in status["members"]):
         reasons.append("the node lost its data and is being refilled from its peers")
     for group in status["groups"]:
         if group["service"] == CLUSTER_SERVICE:
             continue
-        lag = group["commit_position"] - group["applied_position"]
+        lag = group["commit_index"] - group["applied_index"]
         if group["leader"] is None:
             reasons.append(f"{group['service']}: no leader is known")
         elif group["role"] == "leader" and not group["ready"]:
             reasons.append(f"{group['service']}: this node leads and is not ready yet")
-        elif not group["open"] and group["door"].get("code") == 0:
+        elif not group["serving"] and group["frontend"].get("code_hash") == 0:
             reasons.append(
                 f"{group['service']}: the code of its objects is not loaded; if that lasts, the log says why"
             )
-        elif not group["open"]:
+        elif not group["serving"]:
             reasons.append(f"{group['service']}: what was committed before the start is not applied yet")
-        if status["node"] in group["differing"]:
+        if status["node"] in group["divergent_voters"]:
             reasons.append(f"{group['service']}: this node's data differs from that of others")
         if lag > MAX_LAG_ENTRIES:
             reasons.append(f"{group['service']}: {lag} committed entries are not applied yet")
-    if status["log_full"]:
+    if status["disk_full"]:
         reasons.append("the disk is full: writes are refused")
     return reasons
 
@@ -70,15 +70,15 @@ def _reasons(status: Mapping[str, Any]) -> list[str]:
 def health(status: Mapping[str, Any]) -> Verdict:
     """Every group, the cluster's own included, has a leader and the same data everywhere; the disk has room."""
     leaderless = [group["service"] for group in status["groups"] if group["leader"] is None]
-    differing = {group["service"]: group["differing"] for group in status["groups"] if group["differing"]}
-    is_sound = not leaderless and not differing and not status["log_full"]
+    differing = {group["service"]: group["divergent_voters"] for group in status["groups"] if group["divergent_voters"]}
+    is_sound = not leaderless and not differing and not status["disk_full"]
     healthy = is_sound and status["state"] == "member" and status["failure"] is None
     return healthy, {
         "healthy": healthy,
         "state": status["state"],
         "waiting_for": status["waiting_for"],
-        "without_leader": leaderless,
-        "differing": differing,
-        "log_full": status["log_full"],
+        "leaderless": leaderless,
+        "divergent_voters": differing,
+        "disk_full": status["disk_full"],
         "failure": status["failure"],
     }

@@ -21,6 +21,7 @@ import msgspec
 from quorate.consensus.replica import NodeId
 from quorate.net.links import Links
 from quorate.node.chronicle import MAX_HAPPENINGS, Chronicle, Happening
+from quorate.node.legacy_status import from_legacy, to_legacy
 from quorate.node.protocols import CLUSTER_GROUP
 from quorate.node.wire import Look, Report
 
@@ -137,7 +138,7 @@ class Lookout:
         return known[-1].at_ms if known else 0
 
     def _take(self, node: NodeId, report: Report) -> None:
-        self._reports[node] = report.status
+        self._reports[node] = self._encode(from_legacy(msgspec.json.decode(report.status)))
         if report.samples:
             self._samples[node] = report.samples
         if report.happenings:
@@ -157,7 +158,7 @@ class Lookout:
 
     def _report(self, look: Look) -> Report:
         samples = self._encode([*self._chronicle.samples]) if look.wants_samples else b""
-        return Report(self._encode(self._describe()), self._chronicle.since(look.after_ms), samples)
+        return Report(self._encode(to_legacy(self._describe())), self._chronicle.since(look.after_ms), samples)
 
     def stop(self) -> None:
         for timer in (self._timer, self._publishing):

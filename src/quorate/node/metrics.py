@@ -128,23 +128,26 @@ class Metrics:
 _NODE_GAUGES: Final = MappingProxyType(
     {
         "uptime_s": ("uptime_seconds", "Time since the node started."),
-        "log_bytes": ("log_size_bytes", "Size of the log's files."),
-        "log_segments": ("log_segments", "Files of the log."),
-        "log_full": ("disk_full", "1 while the disk has no room for the log, so that writes are refused."),
-        "log_sync_aside": ("log_sync_aside", "1 while the log is synced in a thread because the disk is slow."),
+        "wal_bytes": ("wal_size_bytes", "Size of the log's files."),
+        "wal_segments": ("wal_segments", "Files of the log."),
+        "disk_full": ("disk_full", "1 while the disk has no room for the log, so that writes are refused."),
+        "wal_fsync_in_thread": (
+            "wal_fsync_in_thread",
+            "1 while the log is synced in a thread because the disk is slow.",
+        ),
     }
 )
 _GROUP_GAUGES: Final = MappingProxyType(
     {
-        "generation": ("generation", "Raft's term, ZAB's epoch, Paxos' ballot (round * 1000000000 + node)."),
+        "term": ("term", "Raft's term, ZAB's epoch, Paxos' ballot (round * 1000000000 + node)."),
         "ready": ("leader_ready", "1 on a leader that takes writes."),
-        "last_position": ("last_position", "Position of the last entry in this node's log, committed or not."),
-        "commit_position": ("commit_position", "Position up to which the node knows the log to be committed."),
-        "applied_position": ("applied_position", "Position up to which the node's own data is."),
-        "snapshot_position": ("snapshot_position", "Position of the node's newest snapshot."),
+        "last_index": ("last_index", "Position of the last entry in this node's log, committed or not."),
+        "commit_index": ("commit_index", "Position up to which the node knows the log to be committed."),
+        "applied_index": ("applied_index", "Position up to which the node's own data is."),
+        "snapshot_index": ("snapshot_index", "Position of the node's newest snapshot."),
         "snapshot_bytes": ("snapshot_size_bytes", "Size of the node's newest snapshot."),
-        "settled_version": (
-            "settled_version",
+        "membership_version": (
+            "group_membership_version",
             "Version of the members that the group has settled at, -1 while it changes.",
         ),
     }
@@ -153,7 +156,7 @@ _GROUP_GAUGES: Final = MappingProxyType(
 _SUMMARY_GAUGES: Final = MappingProxyType(
     {
         "connections": ("connections", "Clients that are connected to this node."),
-        "outstanding": ("requests_outstanding", "Requests of this node's clients that are not answered yet."),
+        "in_flight": ("requests_in_flight", "Requests of this node's clients that are not answered yet."),
         "sessions": ("sessions", "Sessions in the replicated data, those of other nodes' clients too."),
         "watches": ("watches", "Watches that this node's clients have set."),
     }
@@ -206,12 +209,15 @@ def _of_node(status: Mapping[str, Any]) -> Iterator[Metric]:
     yield InfoMetricFamily("quorate_build", "Version of Quorate, and the consensus protocols that it runs.", info)
     for key, (name, text) in _NODE_GAUGES.items():
         yield GaugeMetricFamily(f"quorate_{name}", text, float(status[key]))
-    longest_s = status["loop_longest_stop_ms"] / 1000
-    yield GaugeMetricFamily("quorate_loop_longest_stall_seconds", "Longest stop of the event loop.", longest_s)
+    longest_s = status["event_loop_max_stall_ms"] / 1000
+    yield GaugeMetricFamily("quorate_event_loop_max_stall_seconds", "Longest stop of the event loop.", longest_s)
     ends = GaugeMetricFamily(
-        "quorate_certificate_end_seconds", "When the certificate of a listener ends, in Unix time.", None, ["listener"]
+        "quorate_certificate_expiry_timestamp_seconds",
+        "When the certificate of a listener ends, in Unix time.",
+        None,
+        ["listener"],
     )
-    for listener, end_s in status["certificates_end"].items():
+    for listener, end_s in status["certificate_expiry_s"].items():
         ends.add_metric([listener], end_s)
     yield ends
     states = GaugeMetricFamily(
@@ -221,7 +227,7 @@ def _of_node(status: Mapping[str, Any]) -> Iterator[Metric]:
         states.add_metric([state], float(status["state"] == state))
     yield states
 
-    roles = dict.fromkeys(("voter", "learner", "refilling", "leaving"), 0)
+    roles = dict.fromkeys(("voter", "learner", "resyncing", "leaving"), 0)
     for member in status["members"]:
         roles[_role_of(member)] += 1
     members = GaugeMetricFamily("quorate_members", "Members of the cluster, each in one role.", None, ["role"])
@@ -233,14 +239,14 @@ def _of_node(status: Mapping[str, Any]) -> Iterator[Metric]:
     membership = status["membership"]
     yield GaugeMetricFamily("quorate_membership_version", "Decisions about the members so far.", membership["version"])
     yield GaugeMetricFamily(
-        "quorate_membership_groups_behind",
+        "quorate_membership_pending_groups",
         "Groups that have not followed the last decision about the members yet.",
-        len(membership["under_way"]),
+        len(membership["pending_groups"]),
     )
 
 
 def _role_of(member: Mapping[str, Any]) -> str:
-    for role in ("leaving", "refilling", "voter"):
+    for role in ("leaving", "resyncing", "voter"):
         if member[role]:
             return role
     return "learner"
@@ -259,21 +265,23 @@ def _of_groups(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
         "peer_lag_entries", "On a leader: entries of its log that the peer does not hold durably.", "peer"
     )
     deciding = family("group_members", "Members of the group by what they do in it.", "role")
-    differing = family("differing_voters", "Voters that hold other data than most do; all of them in a tie.")
+    differing = family("divergent_voters", "Voters that hold other data than most do; all of them in a tie.")
     compared = CounterMetricFamily(
-        "quorate_comparisons", "Parts of the data that this node has compared with other voters.", labels=["service"]
+        "quorate_corruption_checks",
+        "Parts of the data that this node has compared with other voters.",
+        labels=["service"],
     )
     plain = {key: family(name, text) for key, (name, text) in _GROUP_GAUGES.items()}
     for group in groups:
         service = group["service"]
         leader.add_metric([service], float(group["leader"] is not None))
         leads.add_metric([service], float(group["role"] == "leader"))
-        lag.add_metric([service], max(0, group["commit_position"] - group["applied_position"]))
+        lag.add_metric([service], max(0, group["commit_index"] - group["applied_index"]))
         if group["role"] == "leader":
-            for peer, position in group["peer_positions"].items():
-                peer_lag.add_metric([service, str(peer)], max(0, group["last_position"] - position))
-        differing.add_metric([service], float(len(group["differing"])))
-        compared.add_metric([service], group["compared"])
+            for peer, position in group["match_indexes"].items():
+                peer_lag.add_metric([service, str(peer)], max(0, group["last_index"] - position))
+        differing.add_metric([service], float(len(group["divergent_voters"])))
+        compared.add_metric([service], group["corruption_checks"])
         for role, key in (("voter", "voters"), ("learner", "learners"), ("old_voter", "old_voters")):
             deciding.add_metric([service, role], len(group[key]))
         for key, gauge in plain.items():
@@ -296,7 +304,7 @@ def _of_summaries(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
         labels=["service", "part", "name"],
     )
     for group in groups:
-        for part in ("store", "door"):
+        for part in ("store", "frontend"):
             for key, value in group[part].items():
                 if key in families:
                     families[key].add_metric([group["service"]], float(value))
@@ -321,13 +329,13 @@ def _of_counts(metrics: Metrics) -> Iterator[Metric]:
         changes.add_metric([service], count)
     yield changes
     handovers = CounterMetricFamily(
-        "quorate_handovers", "Leaderships that this node handed over, by reason.", labels=["reason"]
+        "quorate_leader_transfers", "Leaderships that this node handed over, by reason.", labels=["reason"]
     )
     for reason, count in metrics.handovers.items():
         handovers.add_metric([reason], count)
     yield handovers
     troubles = CounterMetricFamily(
-        "quorate_peer_troubles",
+        "quorate_peer_failures",
         "Links to peers that failed or could not be made, and snapshots that did not reach their peer.",
         labels=["kind"],
     )
@@ -336,18 +344,26 @@ def _of_counts(metrics: Metrics) -> Iterator[Metric]:
     yield troubles
     stall, sync = metrics.loop_stall, metrics.log_sync
     for name, text, count in (
-        ("loop_stalls", "Stops of the event loop of at least 50 ms.", stall.count),
-        ("slow_syncs", "Syncs of the log that took at least a quarter of the election timeout.", metrics.slow_syncs),
+        ("event_loop_stalls", "Stops of the event loop of at least 50 ms.", stall.count),
+        (
+            "wal_slow_fsyncs",
+            "Syncs of the log that took at least a quarter of the election timeout.",
+            metrics.slow_syncs,
+        ),
         ("snapshots_sent", "Snapshots that reached a peer which needed one.", metrics.snapshots_sent),
         (
-            "refills",
+            "member_resyncs",
             "Members that this node, leading the cluster, had refilled after they lost their data.",
             metrics.refills,
         ),
     ):
         yield CounterMetricFamily(f"quorate_{name}", text, count)
     for name, text, histogram in (
-        ("loop_stall_seconds", "How long the event loop stood still, where it was at least 50 ms.", stall),
-        ("log_sync_seconds", "Duration of the syncs of the log.", sync),
+        (
+            "event_loop_stall_duration_seconds",
+            "How long the event loop stood still, where it was at least 50 ms.",
+            stall,
+        ),
+        ("wal_fsync_duration_seconds", "Duration of the syncs of the log.", sync),
     ):
         yield HistogramMetricFamily(f"quorate_{name}", text, histogram.buckets(), histogram.sum_s)

@@ -650,7 +650,7 @@ class Node:
     def reset_longest_stop(self) -> dict[str, Any]:
         longest_ms = self._watch.loop.longest_stop_ms
         self._watch.loop.reset()
-        return {"loop_longest_stop_ms": longest_ms}
+        return {"event_loop_max_stall_ms": longest_ms}
 
     def _report(self) -> dict[str, Any]:
         """For the console."""
@@ -683,16 +683,16 @@ class Node:
             "uptime_s": round(self._loop.time() - self._started_s, 3),
             "role": first.get("role", self._roster.standing.value),
             "leader": first.get("leader"),
-            "generation": first.get("generation", 0),
+            "term": first.get("term", 0),
             "ready": first.get("ready", False),
-            "words": first.get("words", {}),
+            "protocol_state": first.get("protocol_state", {}),
             "members": self._roster.describe_members(self.neighbours.alive()),
             "groups": groups,
             **self._driver.describe(),
             **self._configuration,
             "trusted_cas": {listener: files.trusted_cas for listener, files in self._guards.tls.items()},
-            "certificates_end": {listener: files.end_s for listener, files in self._guards.tls.items()},
-            "loop_longest_stop_ms": round(self._watch.loop.longest_stop_ms, 3),
+            "certificate_expiry_s": {listener: files.end_s for listener, files in self._guards.tls.items()},
+            "event_loop_max_stall_ms": round(self._watch.loop.longest_stop_ms, 3),
             "endpoints": {
                 "peer": str(config.listen.peer),
                 "admin": str(config.listen.admin),

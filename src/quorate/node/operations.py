@@ -60,7 +60,7 @@ class _TransferRequest(msgspec.Struct, forbid_unknown_fields=True):
     service: str | None = None
     node: int | None = None
     dry_run: bool = False
-    pass_on: bool = False
+    forward: bool = False
     """If another node leads, ask it to hand over.  What comes of it, the status shows."""
 
 
@@ -105,7 +105,7 @@ class Operations:
             ("GET", "/backup"): self.backup,
             ("POST", "/snapshot"): lambda _: json_answer(self._node.start_snapshots()),
             ("POST", "/outbound/enable"): self._enable_outbound,
-            ("POST", "/reset-longest-stop"): lambda _: json_answer(self._node.reset_longest_stop()),
+            ("POST", "/reset-max-stall"): lambda _: json_answer(self._node.reset_longest_stop()),
         }
 
     # --- members -----------------------------------------------------------------------------
@@ -196,7 +196,7 @@ class Operations:
         led = [group for group in groups if group.leads()]
         if not led:
             leader = groups[0].leadership.leader
-            if request.pass_on and leader is not None and request.node is not None:
+            if request.forward and leader is not None and request.node is not None:
                 sent = all(node.ask_leader(group, leader, request.node) for group in groups)
                 return json_answer({"done": sent, "problem": None if sent else f"node {leader} does not answer"})
             admin = node.admin_of(leader) if leader is not None else ""

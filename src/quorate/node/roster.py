@@ -217,10 +217,10 @@ class Roster:
             "incarnation": identity.incarnation,
             "protocol": identity.protocol,
             "format": identity.format,
-            "reads_formats": [formats.OLDEST, formats.NEWEST],
+            "readable_formats": [formats.OLDEST, formats.NEWEST],
             "membership": {
                 "version": store.version,
-                "under_way": {str(group): version for group, version in store.under_way().items()},
+                "pending_groups": {str(group): version for group, version in store.under_way().items()},
                 "cluster_id": store.cluster_id,
             },
         }
@@ -240,7 +240,7 @@ class Roster:
                     "admin": self.admin(node),
                     "connected": node in connected,
                     "voter": member.voter if member is not None else node in config.members and not config.join,
-                    "refilling": member is not None and member.refilling,
+                    "resyncing": member is not None and member.refilling,
                     "leaving": node in store.leaving,
                     "incarnation": member.incarnation if member is not None else "",
                     "replaces": member.replaces if member is not None and member.replaces in known else None,

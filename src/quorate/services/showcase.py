@@ -32,14 +32,14 @@ class Entry(msgspec.Struct, omit_defaults=True):
 
     name: str
     path: str
-    below: int = 0
+    descendants: int = 0
     """Keys in it."""
     has_value: bool = True
 
 
 class Entries(msgspec.Struct):
     entries: list[Entry]
-    more: str = ""
+    next: str = ""
     """Where the next ones begin; empty if these were the last."""
 
 
@@ -60,7 +60,7 @@ class Item(msgspec.Struct):
     size_bytes: int
     value: str | None
     """Its beginning, if it is long.  None: whoever asks may not see it."""
-    facts: dict[str, int | str]
+    metadata: dict[str, int | str]
     """Times end with `_ms`."""
     history: list[Former] = []
     """The newest first, with the present one."""
@@ -69,7 +69,7 @@ class Item(msgspec.Struct):
 class Place(msgspec.Struct):
     """Somebody in a line."""
 
-    who: str
+    owner: str
     """What he says of himself."""
     path: str
     token: int
@@ -84,7 +84,7 @@ class Line(msgspec.Struct):
     """lock, election, rwlock, semaphore, barrier, service, queue"""
     name: str
     path: str
-    places: list[Place]
+    claims: list[Place]
     """The first ones, the oldest first."""
     holders: int
     """So many of them have it."""

@@ -256,6 +256,6 @@ class SimulatedCluster:
 
     def describe(self) -> dict[int, tuple[str, int | None, int, int]]:
         return {
-            node: (status["role"], status["leader"], status["generation"], self.applied(node))
+            node: (status["role"], status["leader"], status["term"], self.applied(node))
             for node, status in ((node, running.status()) for node, running in self.nodes.items())
         }

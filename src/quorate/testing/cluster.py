@@ -252,5 +252,5 @@ def _follows(group: dict[str, Any] | None, led: dict[str, Any]) -> bool:
     """Whether a node, by what it says, has caught up with this leader."""
     if group is None:
         return False
-    same = (group["leader"], group["generation"]) == (led["leader"], led["generation"])
-    return same and bool(group["open"] and group["applied_position"] >= led["commit_position"])
+    same = (group["leader"], group["term"]) == (led["leader"], led["term"])
+    return same and bool(group["serving"] and group["applied_index"] >= led["commit_index"])

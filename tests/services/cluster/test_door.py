@@ -78,14 +78,14 @@ def test_a_change_is_told_before_it_is_answered(build: BuildLoop) -> None:
         group.door.changed.append(lambda: told.append(group.store.version))
         future = group.door.submit(FORM)
         future.add_done_callback(lambda done: told.append(done.result()))
-        assert group.door.summary() == {"outstanding": 1}
+        assert group.door.summary() == {"in_flight": 1}
         assert await future == Outcome(1, None, True)
         assert await group.door.submit(FORM) == Outcome(1)
         refused = await group.door.submit(Remove(7, 1))
         assert refused.version == 1 and "changed meanwhile" in str(refused.problem)
         await group.door.submit(Add(0, 3, address(3)))
         assert told == [1, Outcome(1, None, True), 2], "only what changed is told"
-        assert group.door.summary() == {"outstanding": 0}
+        assert group.door.summary() == {"in_flight": 0}
 
     run(build, work())
 
@@ -101,7 +101,7 @@ def test_refused_and_lost(build: BuildLoop) -> None:
         group.answer = "lost"
         with pytest.raises(OutcomeUnknown, match="unknown"):
             await group.door.submit(FORM)
-        assert group.store.version == 0 and group.door.summary() == {"outstanding": 0}
+        assert group.store.version == 0 and group.door.summary() == {"in_flight": 0}
 
     run(build, work())
 
@@ -120,7 +120,7 @@ def test_nobody_waits_any_more(build: BuildLoop, answer: Refused | str | None) -
         group.door.submit(FORM)
         for _ in range(3):
             await asyncio.sleep(0)
-        assert group.door.summary() == {"outstanding": 0}
+        assert group.door.summary() == {"in_flight": 0}
         assert complaints == []
 
     run(build, work())

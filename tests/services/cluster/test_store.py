@@ -33,7 +33,7 @@ def configuration(version: int, voters: list[int], learners: list[int] | None = 
 
 def test_it_is_a_store() -> None:
     store: Store = ClusterStore()
-    assert store.summary() == {"version": 0, "voters": 0, "learners": 0, "leaving": 0, "groups_behind": 0}
+    assert store.summary() == {"version": 0, "voters": 0, "learners": 0, "leaving": 0, "pending_groups": 0}
 
 
 # --- forming ---------------------------------------------------------------------------------

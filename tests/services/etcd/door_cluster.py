@@ -86,9 +86,9 @@ class FakeGroup(NoFreshReads):
             "voters": self._cluster.voters,
             "old_voters": [],
             "learners": self._cluster.learners,
-            "commit_position": position,
-            "applied_position": position,
-            "differing": self._cluster.differing,
+            "commit_index": position,
+            "applied_index": position,
+            "divergent_voters": self._cluster.differing,
         }
 
 

@@ -162,7 +162,7 @@ def test_only_reads_that_ask_for_less_do_without_a_barrier(doors: Doors) -> None
         doors.begin(TXN, pb.TxnRequest(success=[read()]), pb.TxnResponse),
         doors.begin(TXN, pb.TxnRequest(compare=[pb.Compare(key=b"k", version=0)]), pb.TxnResponse),
     ]
-    doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["outstanding"] == 4, "all reads wait")
+    doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["in_flight"] == 4, "all reads wait")
     assert not any(future.done() for future in waiting)
     assert doors.cluster.position == 0, "no read goes through the log"
     doors.pull(doors.cluster.release)
@@ -274,7 +274,7 @@ def test_while_the_group_is_congested_writes_wait(doors: Doors) -> None:
     doors.pull(doors.cluster.congest, 0, True)
     doors.ask(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
     waiting = doors.begin(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
-    doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["outstanding"] == 1, "it waits")
+    doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["in_flight"] == 1, "it waits")
     assert doors.pull(lambda: len(doors.cluster.nodes[0].group.submissions)) == 1
     doors.pull(doors.cluster.congest, 0, False)
     waiting.result()
@@ -405,6 +405,6 @@ def test_a_node_that_stops_refuses_what_waits_for_a_congested_group() -> None:
         doors.pull(doors.cluster.congest, 0, True)
         doors.ask(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
         waiting = doors.begin(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
-        doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["outstanding"] == 1, "it waits")
+        doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["in_flight"] == 1, "it waits")
         doors.run(doors.cluster.stop())
         assert _failure(waiting) == words(EtcdError.STOPPED)

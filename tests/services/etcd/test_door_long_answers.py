@@ -65,8 +65,8 @@ def test_a_transaction_that_reads_and_deletes_everything(doors: Doors) -> None:
 def test_long_reads_whose_clients_give_up_are_given_up(doors: Doors) -> None:
     by_value = pb.RangeRequest(**ALL, sort_target=pb.RangeRequest.VALUE, sort_order=pb.RangeRequest.DESCEND)
     asked = [doors.begin(RANGE, by_value, pb.RangeResponse) for _ in range(300)]
-    doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["outstanding"] > 0, "some wait")
+    doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["in_flight"] > 0, "some wait")
     for call in asked:
         call.cancel()
-    doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["outstanding"] == 0, "none are left")
+    doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["in_flight"] == 0, "none are left")
     assert doors.pull(lambda cluster: cluster.nodes[0].door.summary()["requests"], doors.cluster) < 300

@@ -310,7 +310,7 @@ def test_a_new_leader_gives_every_lease_its_time_again_and_ends_it_then(doors: D
     assert stream.answer() == (6, 1_000)
     assert time_to_live(doors, 6, node=2).TTL > 990
     eventually(lambda: leases(doors, 2) == [6], "the new leader ends what nobody kept alive")
-    assert doors.pull(lambda: [node.door.summary()["leases_kept"] for node in doors.cluster.nodes]) == [0, 1, 0]
+    assert doors.pull(lambda: [node.door.summary()["tracked_leases"] for node in doors.cluster.nodes]) == [0, 1, 0]
 
 
 def test_an_expiry_that_waits_while_the_leadership_is_handed_over_ends_nothing(doors: Doors) -> None:
@@ -368,6 +368,6 @@ def test_leases_are_kept_by_the_leader_alone(doors: Doors) -> None:
     grant(doors, 60, lease=5)
 
     def kept(cluster: DoorCluster) -> list[int]:
-        return [node.door.summary()["leases_kept"] for node in cluster.nodes]
+        return [node.door.summary()["tracked_leases"] for node in cluster.nodes]
 
     assert doors.pull(kept, doors.cluster) == [1, 0, 0]

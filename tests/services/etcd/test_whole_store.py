@@ -26,7 +26,7 @@ class Operator:
     def __init__(self) -> None:
         self.store = Store()
         stage: Any = Stage()
-        stage.describe = lambda: {"applied_position": 1}
+        stage.describe = lambda: {"applied_index": 1}
         self._maintenance = Maintenance(self.store, stage, nobody, nobody, nobody, HeaderWriter(1, 2), 1 << 20)
 
     def ask(self, method: str, *, reads: bool = True) -> RecordedCall:

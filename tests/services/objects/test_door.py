@@ -65,7 +65,7 @@ def test_transactions_that_fight_over_an_object_take_turns(cluster: Cluster) -> 
     cluster.simulation.step_while(lambda: not all(task.done() for task in [*runs, *calls]))
     assert sorted(run.result().answer for run in runs) == sorted(b"[%d,%d]" % (90 - n, n) for n in range(1, 91))
     # Without turns, each would run again for every one that is done before it.
-    assert sum(cluster.door(node).summary()["repeated"] for node in range(3)) < 3 * len(runs)
+    assert sum(cluster.door(node).summary()["reexecutions"] for node in range(3)) < 3 * len(runs)
 
 
 def _goes_on(task: asyncio.Task[Outcome]) -> bool:

@@ -29,7 +29,7 @@ def test_many_lists_at_once_look_at_few_objects_at_a_time() -> None:
         client = HttpClient(host_of(0), 8000)
         lists = [asyncio.ensure_future(client.request("GET", "/cell?limit=100", {})) for _ in range(10)]
         while not all(one.done() for one in lists):
-            most = max(most, door.summary()["works"])
+            most = max(most, door.summary()["running_requests"])
             await asyncio.sleep(0.0001)
         assert [len(json.loads(one.result().body)["objects"]) for one in lists] == [100] * 10
         await client.close()

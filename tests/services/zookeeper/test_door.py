@@ -461,7 +461,7 @@ def test_no_more_requests_are_in_flight_than_allowed() -> None:
             for number in range(1, 101):
                 raw.send_create(number, b"/n%d" % number)
             await asyncio.sleep(0.1)
-            assert cluster.nodes[1].door.summary()["outstanding"] == 10
+            assert cluster.nodes[1].door.summary()["in_flight"] == 10
             cluster.release()
             for number in range(1, 101):
                 assert (await raw.reply())[0] == number

@@ -24,7 +24,7 @@ const groupOf = (report, service) => report.groups.find((group) => group.service
 function leaderOf(service) {
   const groups = Object.values(state.reports).map((report) => groupOf(report, service)).filter(Boolean);
   const leader = groups.find((group) => group.role === "leader");
-  const followers = groups.filter((group) => leader && group.leader === leader.leader && group.generation === leader.generation);
+  const followers = groups.filter((group) => leader && group.leader === leader.leader && group.term === leader.term);
   return leader && followers.length * 2 > leader.voters.length ? leader : null;
 }
 
@@ -35,13 +35,13 @@ function troubles() {
   const members = own().members;
   for (const member of members) {
     if (!state.reports[member.node]) found.push(["bad", t("trouble.gone", { node: member.node })]);
-    else if (member.refilling) found.push(["warn", t("trouble.refilling", { node: member.node })]);
+    else if (member.resyncing) found.push(["warn", t("trouble.refilling", { node: member.node })]);
   }
   for (const service of services()) if (!leaderOf(service)) found.push(["bad", t("trouble.leaderless", { service })]);
   for (const [node, report] of Object.entries(state.reports)) {
-    if (report.log_full) found.push(["bad", t("trouble.full", { node })]);
+    if (report.disk_full) found.push(["bad", t("trouble.full", { node })]);
     if (report.state !== "member") found.push(["warn", t("trouble.waits", { node, why: report.waiting_for ?? report.state })]);
-    for (const group of report.groups) if (group.differing.length) found.push(["bad", t("trouble.differs", { service: group.service })]);
+    for (const group of report.groups) if (group.divergent_voters.length) found.push(["bad", t("trouble.differs", { service: group.service })]);
   }
   return found;
 }
@@ -65,7 +65,7 @@ function summary() {
 
 // --- nodes -------------------------------------------------------------------------------------------
 
-const transfer = (service, node) => attempt(() => ask("/transfer", { body: { service, node, pass_on: true }, right: "change" }));
+const transfer = (service, node) => attempt(() => ask("/transfer", { body: { service, node, forward: true }, right: "change" }));
 
 async function changeMember(change, node) {
   const judged = await ask("/members", { body: { change, node, dry_run: true }, right: "change" });
@@ -96,8 +96,8 @@ function menu(member) {
 const figure = (name, value, className = "") => make("div", {}, make("dt", {}, name), make("dd", { className }, value));
 
 function lagOf(report) {
-  const positions = Object.values(state.reports).map((each) => Object.fromEntries(each.groups.map((group) => [group.service, group.applied_position])));
-  const behind = report.groups.map((group) => Math.max(...positions.map((all) => all[group.service] ?? 0)) - group.applied_position);
+  const positions = Object.values(state.reports).map((each) => Object.fromEntries(each.groups.map((group) => [group.service, group.applied_index])));
+  const behind = report.groups.map((group) => Math.max(...positions.map((all) => all[group.service] ?? 0)) - group.applied_index);
   return Math.max(0, ...behind);
 }
 
@@ -107,7 +107,7 @@ function card(member) {
   const state_ = report ? (led.length ? t("leads", { services: list(led) }) : t(member.voter ? "follows" : "learns")) : t("silent");
   const points = state.points.filter((point) => point.at >= begin()).map((point) => [point.at, point.nodes[member.node] ?? 0]);
   const lag = report ? lagOf(report) : 0;
-  const clients = report?.groups.reduce((sum, group) => sum + (group.door.connections ?? 0), 0);
+  const clients = report?.groups.reduce((sum, group) => sum + (group.frontend.connections ?? 0), 0);
   return make(
     "article",
     { className: `card machine ${report ? "" : "down"}`, "data-key": member.node },
@@ -119,9 +119,9 @@ function card(member) {
         {},
         figure(t("clients"), number(clients)),
         figure(t("behind"), lag > LATE ? t("entries", { count: lag }) : t("in-step"), lag > LATE ? "warn" : ""),
-        figure(t("disk"), duration(report.log_sync_ms), report.log_sync_ms > 10 ? "warn" : ""),
+        figure(t("disk"), duration(report.wal_fsync_ms), report.wal_fsync_ms > 10 ? "warn" : ""),
         figure(t("cpu"), report.cpu === undefined ? "–" : `${number(Math.round(report.cpu * 1000) / 10)} %`),
-        figure(t("log"), bytes(report.log_bytes)),
+        figure(t("log"), bytes(report.wal_bytes)),
         figure(t("runs"), duration(report.uptime_s * 1000)),
       ),
     ],
@@ -136,10 +136,10 @@ const FIGURES = ["znodes", "keys", "objects", "sessions", "leases", "revision", 
 function serviceRow(service) {
   const leader = leaderOf(service);
   const group = leader ?? groupOf(own(), service);
-  const [word, term] = (group.leadership ?? "").split(" ");
+  const [word, term] = (group.term_label ?? "").split(" ");
   const counts = FIGURES.filter((name) => name in group.store).slice(0, 3).map((name) => t(`figure.${name}`, { count: group.store[name] }));
   const rate = state.points.at(-1)?.services[service] ?? 0;
-  const positions = Object.entries(state.reports).map(([node, report]) => [node, groupOf(report, service)?.applied_position ?? 0]);
+  const positions = Object.entries(state.reports).map(([node, report]) => [node, groupOf(report, service)?.applied_index ?? 0]);
   const most = Math.max(...positions.map(([, position]) => position));
   return make(
     "tr",

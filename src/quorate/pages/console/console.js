@@ -35,7 +35,7 @@ function header() {
     make(
       "div",
       { className: "tools" },
-      state.hello && make("span", { className: "who", title: t(mayChange() ? "operator.title" : "observer.title") }, t(mayChange() ? "operator" : "observer"), state.hello.who && make("span", {}, ` · ${state.hello.who}`)),
+      state.hello && make("span", { className: "who", title: t(mayChange() ? "operator.title" : "observer.title") }, t(mayChange() ? "operator" : "observer"), state.hello.user && make("span", {}, ` · ${state.hello.user}`)),
       make(
         "select",
         { "aria-label": t("language"), onchange: async (event) => (localStorage.setItem("quorate-language", event.target.value), await speak(event.target.value), changed()) },

@@ -8,7 +8,7 @@ import { bytes, number, t, time } from "./words.js";
 import { encode, formsOf, readable } from "./values.js";
 
 const WAIT_MS = 250; // for somebody to type on
-const folders = new Map(); // service and path -> { entries, more, isOpen }
+const folders = new Map(); // service and path -> { entries, next, isOpen }
 let search = "";
 let found = null; // of the search
 let item = null; // { path, ... } that is shown, { isMissing } if it has gone
@@ -24,7 +24,7 @@ async function load(path, after = "") {
   const page = await ask(query({ view: "entries", path, after }));
   const known = folders.get(keyOf(path));
   const entries = after ? [...known.entries, ...page.entries] : page.entries;
-  folders.set(keyOf(path), { entries, more: page.more, isOpen: true });
+  folders.set(keyOf(path), { entries, next: page.next, isOpen: true });
   changed();
 }
 
@@ -39,7 +39,7 @@ async function look(after = "") {
   if (!search) found = null;
   else {
     const page = await ask(query({ view: "entries", path: "", search: encode(search), after }));
-    found = { entries: after ? [...found.entries, ...page.entries] : page.entries, more: page.more };
+    found = { entries: after ? [...found.entries, ...page.entries] : page.entries, next: page.next };
   }
   changed();
 }
@@ -92,7 +92,7 @@ const folderOf = (entry) => (entry.path.endsWith("/") ? entry.path : `${entry.pa
 
 function row(entry, level) {
   const folder = folders.get(keyOf(folderOf(entry)));
-  const isFolder = entry.has_value === false || entry.below > 0;
+  const isFolder = entry.has_value === false || entry.descendants > 0;
   const isOpen = Boolean(folder?.isOpen) && isFolder;
   const run = () => {
     if (entry.has_value !== false) open(entry.path);
@@ -115,13 +115,13 @@ function row(entry, level) {
       },
       make("i", { className: isFolder ? (isOpen ? "open" : "closed") : "leaf", "aria-hidden": "true" }),
       make("span", {}, readable(entry.name) || "·"),
-      entry.below > 0 && make("small", { className: "quiet" }, number(entry.below)),
+      entry.descendants > 0 && make("small", { className: "quiet" }, number(entry.descendants)),
     ),
     isOpen && branch(folder, folderOf(entry), level + 1),
   );
 }
 
-function branch({ entries, more }, path, level, next = () => load(path, more)) {
+function branch({ entries, next: more }, path, level, next = () => load(path, more)) {
   return make(
     "ul",
     { role: level === 1 ? "tree" : "group", "aria-label": level === 1 ? service : null },
@@ -167,7 +167,7 @@ function detail() {
           make("pre", { className: `value ${chosen}`, tabIndex: 0 }, forms[chosen]()),
           shown.size_bytes > shown.value.length && make("p", { className: "quiet" }, t("data.cut", { size: bytes(shown.value.length) })),
         ],
-    make("dl", { className: "facts" }, Object.entries(item.facts).map(([name, value]) => make("div", {}, make("dt", {}, t(`fact.${name}`)), make("dd", {}, fact(name, value))))),
+    make("dl", { className: "facts" }, Object.entries(item.metadata).map(([name, value]) => make("div", {}, make("dt", {}, t(`fact.${name}`)), make("dd", {}, fact(name, value))))),
     item.history.length > 1 && [
       make("h3", {}, t("data.history")),
       make(
@@ -211,7 +211,7 @@ export function showData() {
       make(
         "div",
         { className: "rows", onkeydown: move },
-        found ? branch(found, "", 1, () => look(found.more)) : root && branch(root, "", 1),
+        found ? branch(found, "", 1, () => look(found.next)) : root && branch(root, "", 1),
         (found ?? root)?.entries.length === 0 && make("p", { className: "quiet hint" }, t(found ? "data.none" : "data.empty")),
       ),
     ),

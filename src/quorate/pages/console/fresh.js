@@ -9,7 +9,7 @@ const known = new Map(); // view and service -> { position, data, isAsked }
 export function fresh(view) {
   const all = {};
   for (const service of services()) {
-    const position = own().groups.find((group) => group.service === service).applied_position;
+    const position = own().groups.find((group) => group.service === service).applied_index;
     const key = `${view} ${service}`;
     const entry = known.get(key) ?? { position: -1, data: null, isAsked: false };
     known.set(key, entry);

@@ -13,7 +13,7 @@ let filter = "";
 
 /** What somebody says of himself: a name, or of a service's instance its address. */
 function nameOf(place) {
-  const said = readable(place.who);
+  const said = readable(place.owner);
   return /^\{"address":"([^"]+)"/.exec(said)?.[1] ?? (said || t("session", { session: place.session }));
 }
 
@@ -40,10 +40,10 @@ function person(place, isHolder, onUnlock) {
 }
 
 function card(service, line) {
-  const [holders, waiting] = [line.places.slice(0, line.holders), line.places.slice(line.holders)];
+  const [holders, waiting] = [line.claims.slice(0, line.holders), line.claims.slice(line.holders)];
   const counts = Object.entries(line.counts);
   const mayUnlock = mayChange() && UNLOCKABLE.includes(line.kind);
-  const hidden = line.length - line.places.length;
+  const hidden = line.length - line.claims.length;
   return make(
     "article",
     { className: "card line", "data-key": `${service} ${line.kind} ${line.path}` },
@@ -58,7 +58,7 @@ function card(service, line) {
 }
 
 export function showLocks() {
-  const found = fresh("lines");
+  const found = fresh("locks");
   const all = Object.entries(found).flatMap(([service, lines]) => lines.map((line) => [service, line]));
   const kinds = [...new Set(all.map(([, line]) => line.kind))];
   if (filter && !kinds.includes(filter)) filter = "";

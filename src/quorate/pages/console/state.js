@@ -33,7 +33,7 @@ export function changed() {
 }
 
 const perSecond = (now, before, ms) => (ms > 0 ? Math.max(now - before, 0) / (ms / 1000) : 0);
-const requestsOf = (report) => Object.fromEntries(report.groups.map((group) => [group.service, group.door.requests ?? 0]));
+const requestsOf = (report) => Object.fromEntries(report.groups.map((group) => [group.service, group.frontend.requests ?? 0]));
 
 export function hear(event, data) {
   if (event === "hello") state.hello = data;

@@ -101,7 +101,7 @@ class ClusterDoor:
         """Nothing here depends on time."""
 
     def summary(self) -> dict[str, int]:
-        return {"outstanding": self._waiting}
+        return {"in_flight": self._waiting}
 
     def showcase(self) -> None:
         """Nobody sees its data."""

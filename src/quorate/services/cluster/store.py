@@ -251,7 +251,7 @@ class ClusterStore:
             "voters": voters,
             "learners": len(self.members) - voters,
             "leaving": len(self.leaving),
-            "groups_behind": len(self.under_way()),
+            "pending_groups": len(self.under_way()),
         }
 
     # --- commands of people ------------------------------------------------------------------

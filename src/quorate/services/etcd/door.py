@@ -222,9 +222,9 @@ class EtcdDoor:
         return {
             "connections": self._server.connections(),
             "requests": self._submissions.count + self._reads.count,
-            "outstanding": self._submissions.outstanding() + self._reads.outstanding(),
+            "in_flight": self._submissions.outstanding() + self._reads.outstanding(),
             "watches": self._watching.count(),
-            "leases_kept": self._leases.count(),
+            "tracked_leases": self._leases.count(),
             "alarm": int(self._store.has_alarm(self._options.max_request_bytes) or bool(self._store.alarms)),
             "raised_alarms": len(self._store.alarms),
         }

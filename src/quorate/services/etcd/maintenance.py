@@ -110,8 +110,8 @@ class Maintenance:
             dbSize=size_bytes,
             dbSizeInUse=size_bytes,
             leader=0 if leader is None else self._members.number(leader),
-            raftIndex=described["commit_position"],
-            raftAppliedIndex=described["applied_position"],
+            raftIndex=described["commit_index"],
+            raftAppliedIndex=described["applied_index"],
             raftTerm=self._header.term,
             isLearner=self._group.node_id in described["learners"],
             errors=errors,
@@ -140,7 +140,7 @@ class Maintenance:
         found = set(self._store.alarms)
         if self._store.has_alarm(self._max_request_bytes):
             found.add((self._header.member_id, pb.NOSPACE))
-        found |= {(self._members.number(node), pb.CORRUPT) for node in self._group.describe()["differing"]}
+        found |= {(self._members.number(node), pb.CORRUPT) for node in self._group.describe()["divergent_voters"]}
         return [pb.AlarmMember(memberID=member, alarm=pb.AlarmType.Name(kind)) for member, kind in sorted(found)]
 
     # --- what operators do -------------------------------------------------------------------
@@ -196,7 +196,7 @@ class Maintenance:
     async def _snapshot(self, client: Client, request: pb.SnapshotRequest) -> None:
         """The file of a database, and last the SHA-256 of all before, by which etcd's tools know that it is whole."""
         with self._export() as export:
-            index = self._group.describe()["applied_position"]
+            index = self._group.describe()["applied_index"]
             writer = DatabaseWriter(await self._finish(buckets(export, index, self._header.term)))
             await self._finish(writer.measure())
             await self._send(client, writer)

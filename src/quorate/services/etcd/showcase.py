@@ -113,7 +113,7 @@ class EtcdShowcase:
         at: bytes | None = max(folder, start)
         while at is not None and (keys := store.keys(at, end, 1)):
             if len(found.entries) == PAGE:
-                found.more = as_text(at)
+                found.next = as_text(at)
                 break
             key = keys[0]
             name, slash, _ = key[len(folder) :].partition(b"/")
@@ -135,7 +135,7 @@ class EtcdShowcase:
             for key in keys:
                 if search in key[len(folder) :]:
                     if len(found.entries) == PAGE:
-                        found.more = as_text(key)
+                        found.next = as_text(key)
                         return found
                     found.entries.append(Entry(as_text(key[len(folder) :]), as_text(key)))
             at = keys[-1] + b"\0"

@@ -402,12 +402,12 @@ class ObjectsDoor:
     def summary(self) -> dict[str, int]:
         catalogue = self._works.catalogue
         return {
-            "outstanding": self._asker.count(),
+            "in_flight": self._asker.count(),
             "waiting": self._lines.waiting(),
-            "works": self._works.count(),
-            "repeated": self._runs.repeated,
+            "running_requests": self._works.count(),
+            "reexecutions": self._runs.repeated,
             "alarm": int(self._quota.is_used_up()),
-            "code": 0 if catalogue is None else int(catalogue.digest[:8], 16),
+            "code_hash": 0 if catalogue is None else int(catalogue.digest[:8], 16),
         }
 
 

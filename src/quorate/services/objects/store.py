@@ -417,7 +417,7 @@ class Store:
         return {
             "revision": self.revision,
             "objects": len(self.objects),
-            "answers": len(self.answers),
+            "cached_results": len(self.answers),
             "tasks": len(self.tasks),
             "outbound_requests": self._index.count_outbound(),
             "outbound_paused": int(self.outbound_paused),

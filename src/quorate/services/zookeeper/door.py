@@ -132,7 +132,7 @@ class ZooKeeperDoor:
         return {
             "connections": len(self.connections),
             "requests": self.counters.requests,
-            "outstanding": self.connections.outstanding(),
+            "in_flight": self.connections.outstanding(),
             "watches": self.watches.count(),
             "events": self.counters.events,
             "alarm": int(quota.is_used_up(self.store.tree, self.config.quota_bytes)),

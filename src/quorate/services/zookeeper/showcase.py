@@ -79,7 +79,7 @@ class ZnodeShowcase:
             if znode is not None:
                 found.entries.append(Entry(as_text(name), as_text(path), len(znode.children)))
         if len(names) > PAGE:
-            found.more = as_text(names[PAGE])
+            found.next = as_text(names[PAGE])
         return found
 
     async def _children(self, parent: bytes, start: bytes) -> list[bytes]:

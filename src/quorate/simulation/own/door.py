@@ -108,7 +108,7 @@ class StateMachineDoor:
 
     def summary(self) -> dict[str, int]:
         outstanding = sum(connection.in_flight for connection in self._connections)
-        return {"connections": len(self._connections), "requests": self._requests, "outstanding": outstanding}
+        return {"connections": len(self._connections), "requests": self._requests, "in_flight": outstanding}
 
     def showcase(self) -> None:
         """Nobody sees its data."""

@@ -86,8 +86,8 @@ class EtcdMetrics:
             yield GaugeMetricFamily(f"etcd_{name}", text, float(value))
         counters = self.server.counters
         counts = {
-            "server_proposals_committed_total": ("Committed entries.", described["commit_position"]),
-            "server_proposals_applied_total": ("Applied entries.", described["applied_position"]),
+            "server_proposals_committed_total": ("Committed entries.", described["commit_index"]),
+            "server_proposals_applied_total": ("Applied entries.", described["applied_index"]),
             "server_proposals_failed_total": ("Writes that were not done, or maybe not.", self._submissions.failed),
             "network_client_grpc_received_bytes_total": ("Bytes from clients of gRPC.", counters.received_bytes),
             "network_client_grpc_sent_bytes_total": ("Bytes to clients of gRPC.", counters.sent_bytes),
