@@ -24,8 +24,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: quorate, cluster: shop, instance: db1}
             exp_annotations:
-              summary: "db1 of shop does not answer"
-              description: "The others go on while they are a majority."
+              summary: "Node db1 in cluster shop is down"
+              description: "The cluster stays available while the remaining nodes form a quorum."
               runbook: docs/operations.md#a-node-is-down
     promql_expr_test:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 90s, exp_samples: []}

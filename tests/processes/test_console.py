@@ -64,11 +64,11 @@ def operator(up: UpCommand, browser: Browser, errors: list[object]) -> Page:
     page.on("pageerror", errors.append)
     page.on("dialog", lambda dialog: errors.append(dialog.message))
     page.goto(link[0])
-    page.get_by_text("All is well").wait_for()
+    page.get_by_text("Cluster is healthy").wait_for()
     assert "#" not in page.url.removesuffix("#/cluster"), "the link is not left in the address"
     stranger = browser.new_context(locale="en-GB").new_page()
     stranger.goto(link[0])
-    stranger.get_by_text("That link is too old, or was used already.").wait_for()
+    stranger.get_by_text("This login link has expired or was already used.").wait_for()
     stranger.context.close()
     return page
 
@@ -116,8 +116,8 @@ def test_an_operator_deletes_a_key_after_a_question(operator: Page, client: quor
     operator.get_by_role("dialog").get_by_role("button", name="Cancel").click()
     assert client.get("config/old") is not None
     operator.locator(".detail").get_by_role("button", name="Delete").click()
-    operator.get_by_role("dialog").get_by_role("button", name="Delete it").click()
-    operator.get_by_text("Choose a key").wait_for()
+    operator.get_by_role("dialog").get_by_role("button", name="Delete key").click()
+    operator.get_by_text("Select a key").wait_for()
     assert client.get("config/old") is None
 
 
@@ -135,7 +135,7 @@ def click_unlock(page: Page, name: str) -> Locator:
     """Return the button that confirms it."""
     go(page, "locks")
     page.locator(".line").filter(has_text=name).get_by_role("button", name="Unlock").click()
-    return page.get_by_role("dialog").get_by_role("button", name="Release it")
+    return page.get_by_role("dialog").get_by_role("button", name="Release lock")
 
 
 def test_an_operator_unlocks_only_the_holder_that_was_shown(operator: Page, client: quorate.Client) -> None:
@@ -185,21 +185,21 @@ def test_an_operator_lets_another_node_lead(operator: Page) -> None:
     go(operator, "cluster")
     follower = operator.locator(".machine").filter(has_not_text="etcd").first
     node = follower.get_attribute("data-key")
-    follower.get_by_role("button", name="What to do").click()
-    operator.get_by_role("dialog").get_by_role("button", name="Let it lead etcd").click()
+    follower.get_by_role("button", name="Actions for node").click()
+    operator.get_by_role("dialog").get_by_role("button", name="Transfer leadership of etcd").click()
     operator.locator(f".machine[data-key='{node}']").get_by_text("etcd").wait_for()
-    operator.locator(".events").get_by_text("because an operator wanted it").first.wait_for()
+    operator.locator(".events").get_by_text("because an operator requested it").first.wait_for()
 
 
 def test_an_observer_looks_and_changes_nothing(up: UpCommand, browser: Browser, client: quorate.Client) -> None:
     client.put("config/secret", "hidden")
     page = browser.new_context(locale="en-GB").new_page()
     page.goto(f"http://127.0.0.1:{up.ports['admin'] + 1}/")
-    page.get_by_label("Or give the token").fill((up.data / "observers").read_text().strip())
+    page.get_by_label("Or enter an operator").fill((up.data / "observers").read_text().strip())
     page.get_by_role("button", name="Log in").click()
     page.get_by_text("Observer", exact=False).first.wait_for()
     go(page, "data/etcd/config%2Fsecret")
-    page.get_by_text("Values are for operators.").wait_for()
+    page.get_by_text("Only operators can view values.").wait_for()
     assert page.get_by_role("button", name="Delete").count() == 0
     # Whatever the page shows, the node refuses.
     status = """async ([path, body]) => (await fetch(path, { method: "POST", body: JSON.stringify(body), headers: {
@@ -216,7 +216,7 @@ def test_the_page_says_that_a_node_is_gone(up: UpCommand, operator: Page, errors
     process = re.search(r"^2 +.*? (\d+) +127", up.said(), re.MULTILINE)
     assert process is not None
     os.kill(int(process[1]), signal.SIGKILL)
-    operator.get_by_role("heading", name="Node 2 does not answer").wait_for()
-    operator.locator(".events").get_by_text("Node 2 was lost", exact=True).wait_for()
+    operator.get_by_role("heading", name="Node 2 is unreachable").wait_for()
+    operator.locator(".events").get_by_text("Node 2 disconnected", exact=True).wait_for()
     assert operator.locator(".machine.down").count() == 1
     assert not errors

@@ -8,7 +8,7 @@ const who = () => (sessionStorage.token ? { authorization: `Bearer ${sessionStor
 async function describe() {
   const answer = await fetch("/openapi.json", { headers: who() });
   if (answer.status !== 401) return answer.json();
-  sessionStorage.token = prompt("This cluster wants a token:") ?? "";
+  sessionStorage.token = prompt("Enter an access token:") ?? "";
   return sessionStorage.token ? describe() : Promise.reject(new Error("no token"));
 }
 
@@ -34,7 +34,7 @@ async function ask(method, path, body) {
     token = Math.max(token, answer.headers.get("quorate-token"));
     return { shown, good: answer.ok, level: answer.headers.get("quorate-consistency"), text: (await answer.text()).trim() };
   } catch (error) {
-    return { shown, good: false, text: `no answer: ${error.message}. Does the node run?` };
+    return { shown, good: false, text: `Request failed: ${error.message}. Is the node running?` };
   }
 }
 
@@ -95,7 +95,7 @@ function objectTable(section, kind) {
     const page = JSON.parse(answer.text);
     const fields = Object.keys(resolve({ $ref: api.paths[`/${kind}/{key}`].get.responses["200"].content["application/json"].schema.$ref }).properties ?? {});
     const rows = page.objects.map(({ key, state }) => {
-      const name = make("button", { textContent: key, title: "use this key below" });
+      const name = make("button", { textContent: key, title: "Use this key in the forms below" });
       name.addEventListener("click", () => section.querySelectorAll('input[name="{key}"]').forEach((input) => (input.value = key)));
       const values = fields.map((field) => make("td", { textContent: typeof state[field] === "string" ? state[field] : JSON.stringify(state[field]) }));
       return make("tr", {}, make("td", {}, name), ...values);
