@@ -19,9 +19,9 @@ import pytest
 
 import quorate
 from quorate.encoding.forms import Unfit
+from quorate.objects.base import OWNER, name_in_urls
 from quorate.objects.code import Code
 from quorate.objects.kinds import MAX_STATE_BYTES, Misfit, TooLarge, kind_of
-from quorate.objects.object import OWNER, name_in_urls
 
 
 class Basket(quorate.Object):

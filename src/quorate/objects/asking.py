@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from urllib.parse import quote
 
 import msgspec
 
 from quorate.errors import InvalidCommand
+from quorate.objects.base import OWNER, Asked, is_transaction
+from quorate.objects.kinds import kind_of
 from quorate.objects.messages import Later as Asking
-
-if TYPE_CHECKING:
-    from quorate.objects.transaction import Transaction
 
 P = ParamSpec("P")
 O = TypeVar("O")  # noqa: E741
@@ -46,9 +44,6 @@ def checked_key(made: type, key: object) -> str:
 
 def call_request(method: Callable[..., Any], key: str, args: Any, kwargs: Any) -> tuple[str, bytes]:
     """(path, JSON) of `call(Stock.take, "apples", 3)`.  Raises InvalidCommand."""
-    from quorate.objects.kinds import kind_of
-    from quorate.objects.object import OWNER
-
     owner = getattr(method, OWNER, None)
     name = getattr(method, "__name__", repr(method))
     if owner is None:
@@ -67,8 +62,6 @@ def call_request(method: Callable[..., Any], key: str, args: Any, kwargs: Any) -
 
 def run_request(function: Callable[..., Any], args: Any, kwargs: Any) -> tuple[str, bytes]:
     """(path, JSON) of `run(place_order, "ann")`.  Raises InvalidCommand."""
-    from quorate.objects.transaction import is_transaction
-
     if not is_transaction(function):
         raise InvalidCommand(f"{getattr(function, '__name__', function)!r} is no function with @quorate.transaction")
     return path_of(function.__name__), arguments_of(function, None, args, kwargs)
@@ -86,14 +79,6 @@ def arguments_of(function: Callable[..., Any], first: Any, args: Any, kwargs: An
 
 _signature = lru_cache(maxsize=1024)(inspect.signature)
 """One method may ask for a thousand calls."""
-
-
-@dataclass(slots=True)
-class Asked:
-    """What is to be done, so long after the method has run."""
-
-    after_s: float
-    what: Asking
 
 
 class TaskBuilder:
@@ -114,7 +99,7 @@ class TaskBuilder:
 
     def run(
         self,
-        function: Callable[Concatenate[Transaction, P], Awaitable[Any]],
+        function: Callable[Concatenate[Any, P], Awaitable[Any]],
         /,
         *args: P.args,
         **kwargs: P.kwargs,

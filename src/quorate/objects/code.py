@@ -11,12 +11,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, cast
 
+from quorate.objects.base import is_transaction
 from quorate.objects.kinds import Function, Kind, kind_of
 from quorate.objects.messages import Catalogue
 from quorate.objects.object import Object
 from quorate.objects.openapi import describe
 from quorate.objects.problems import is_own
-from quorate.objects.transaction import is_transaction
 
 
 class CannotLoad(Exception):

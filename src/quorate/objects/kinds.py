@@ -19,9 +19,9 @@ from quorate.encoding.codec import Codec
 from quorate.encoding.declarations import hints_of
 from quorate.encoding.forms import Unfit
 from quorate.encoding.plain import PlainState
-from quorate.objects.object import OWNER, RESERVED, Object, name_in_urls, put
+from quorate.objects.base import OWNER, RESERVED, ObjectBase, name_in_urls, public_base, put
 
-O = TypeVar("O", bound=Object)  # noqa: E741
+O = TypeVar("O", bound=ObjectBase)  # noqa: E741
 
 MAX_STATE_BYTES: Final = 1 << 20
 PLAIN: Final = (int, float, str, bytes, list, dict, set, tuple)
@@ -120,7 +120,7 @@ class Kind(Generic[O]):
         if "__init__" in vars(made):
             raise TypeError(f"{made.__name__} has an `__init__` that would never be called: leave out @dataclass")
         hints = hints_of(made, made.__name__)
-        own = hints.keys() - inspect.get_annotations(Object).keys()
+        own = hints.keys() - inspect.get_annotations(ObjectBase).keys()
         self.hints = {name: hint for name, hint in hints.items() if name in own and not _is_constant(made, name, hint)}
         """Of the fields."""
         _check_names(made, hints)
@@ -274,7 +274,7 @@ def kind_of(made: type[O]) -> Kind[O]:
     """Raises TypeError where the class is not one that can be served."""
     known = vars(made).get(_KIND) if isinstance(made, type) else None
     if known is None:
-        if not isinstance(made, type) or not issubclass(made, Object) or made is Object:
+        if not isinstance(made, type) or not issubclass(made, ObjectBase) or made is public_base(made):
             raise TypeError(f"{made!r} is not derived from quorate.Object")
         known = Kind(made)
         setattr(made, _KIND, known)
@@ -301,7 +301,7 @@ def read_other(hint: Any, value: Any) -> Any:
 
 def fields_of(value: Any) -> dict[str, Any]:
     """`enc_hook` of msgspec: an object is told by its fields."""
-    if isinstance(value, Object):
+    if isinstance(value, ObjectBase):
         return vars(value)
     raise TypeError(f"it returned a {type(value).__name__}, which has no JSON form")
 
@@ -367,13 +367,13 @@ def _is_constant(made: type, name: str, hint: Any) -> bool:
     return kind is ClassVar or (kind is Final and _in_body(made, name) is not _MISSING)
 
 
-def _check_names(made: type[Object], hints: Mapping[str, Any]) -> None:
+def _check_names(made: type[ObjectBase], hints: Mapping[str, Any]) -> None:
     """Python would take all of this, and objects would lose their state.  Raises TypeError."""
     for name in [name for name in dir(made) if not name.startswith("_")]:
         found, what = inspect.getattr_static(made, name), f"{made.__name__}.{name}"
         if name in RESERVED:
             is_upgrade = name == "upgrade" and isinstance(found, classmethod)
-            if name in hints or not (is_upgrade or found is vars(Object)[name]):
+            if name in hints or not (is_upgrade or found is vars(public_base(made))[name]):
                 raise TypeError(f"{what}: every object has a `{name}` already; choose another name")
         elif name in hints:
             if inspect.ismemberdescriptor(found):

@@ -3,47 +3,17 @@
 from __future__ import annotations
 
 import inspect
-import re
 import sys
 from types import FunctionType
-from typing import Any, ClassVar, Final, dataclass_transform
+from typing import Any, Final, dataclass_transform
 
-from quorate.objects.asking import Asked, TaskBuilder
-
-OWNER: Final = "_quorate_owner"
-"""Attribute of each method: the class of which it is taken, as `Stock` of `Stock.take`."""
-
-RESERVED: Final = frozenset({"key", "revision", "later", "upgrade"})
-
-
-def name_in_urls(name: str) -> str:
-    """`GiftCard` -> `gift_card`."""
-    return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", name).lower()
-
-
-class RevisionNotAssigned(BaseException):
-    """Abandons a method or transaction that reads a `PendingRevision`.  Callers never see this exception."""
-
-
-class PendingRevision:
-    """Placeholder for the revision of a state that is not committed yet.
-
-    The store assigns a revision when it applies a commit, but batching and pipelining run code before that.  Code that
-    reads the placeholder is abandoned, and runs again after the commit.  Other code keeps the benefit of batching.
-    """
-
-    __slots__ = ("was_read",)
-
-    def __init__(self) -> None:
-        self.was_read = False
-        """Checked by the worker, because user code can catch `RevisionNotAssigned`."""
-
-    def __deepcopy__(self, memo: object) -> PendingRevision:
-        return self
+from quorate.objects.asking import TaskBuilder
+from quorate.objects.base import OWNER, RESERVED, ObjectBase, PendingRevision, RevisionNotAssigned, put
+from quorate.objects.kinds import kind_of
 
 
 @dataclass_transform(kw_only_default=True, eq_default=False)
-class Object:
+class Object(ObjectBase):
     """Base of a class whose instances are replicated.
 
         class Stock(quorate.Object):
@@ -69,14 +39,7 @@ class Object:
     A method whose name begins with `_` cannot be called by clients, but can be scheduled with `later`.
     """
 
-    __slots__ = ("__dict__", "__weakref__", "_asked", "_key", "_revision")
-
-    _key: str
-    _revision: int | PendingRevision
-    _asked: list[Asked]
-    _quorate_version: ClassVar[int] = 1
-    _quorate_disabled: ClassVar[frozenset[str]] = frozenset()
-    """Which of "read", "list" and "delete" callers may not use."""
+    __slots__ = ()
 
     def __init_subclass__(
         cls,
@@ -109,8 +72,6 @@ class Object:
 
     def __init__(self, **fields: Any) -> None:
         """For tests of the class by itself: without a cluster it is ordinary Python."""
-        from quorate.objects.kinds import kind_of
-
         put(self, "", 0)
         vars(self).update(kind_of(type(self)).filled(fields))
 
@@ -171,21 +132,6 @@ def _disabled(cls: type[Object], allowed: dict[str, bool | None]) -> frozenset[s
             raise TypeError(f"{cls.__name__}: a list shows all fields, so allow_list=True needs allow_read=True")
         disabled.add("list")
     return frozenset(disabled)
-
-
-def put(target: Object, key: str, revision: int) -> None:
-    """What is no state."""
-    target._key = key
-    target._revision = revision
-    target._asked = []
-
-
-def asked_by(target: Object) -> list[Asked]:
-    """What its methods have asked for since this was called last."""
-    asked = target._asked
-    if asked:
-        target._asked = []
-    return asked
 
 
 _OF_FUNCTIONS: Final = (

@@ -17,7 +17,7 @@ import msgspec
 
 from quorate.encoding.forms import Unfit
 from quorate.errors import ObjectError, ObjectNotFound
-from quorate.objects.asking import Asked
+from quorate.objects.base import Asked, PendingRevision, RevisionNotAssigned, asked_by
 from quorate.objects.code import Code
 from quorate.objects.kinds import Function, Kind, Misfit, TooLarge
 from quorate.objects.messages import (
@@ -38,7 +38,7 @@ from quorate.objects.messages import (
     Stop,
     ToWorker,
 )
-from quorate.objects.object import Object, PendingRevision, RevisionNotAssigned, asked_by
+from quorate.objects.object import Object
 from quorate.objects.problems import SEE_LOG, invalid, problem_of, unknown
 from quorate.objects.transaction import Transaction
 

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 import msgspec
 
 from quorate.errors import ObjectExists, ObjectNotFound
-from quorate.objects.asking import Asked, TaskBuilder, checked_key
+from quorate.objects.asking import TaskBuilder, checked_key
+from quorate.objects.base import TRANSACTION_MARK, Asked, PendingRevision, asked_by
 from quorate.objects.kinds import Kind, kind_of
 from quorate.objects.messages import ObjectName, State, Write
-from quorate.objects.object import Object, PendingRevision, asked_by
+from quorate.objects.object import Object
 
 P = ParamSpec("P")
 R = TypeVar("R")
 O = TypeVar("O", bound=Object)  # noqa: E741
-
-_MARK: Final = "_quorate_transaction"
 
 
 class Reader(Protocol):
@@ -36,12 +35,8 @@ def transaction(
     """
     if not inspect.iscoroutinefunction(function):
         raise TypeError(f"{getattr(function, '__qualname__', function)}: a transaction begins with `async def`")
-    setattr(function, _MARK, True)
+    setattr(function, TRANSACTION_MARK, True)
     return function
-
-
-def is_transaction(function: object) -> bool:
-    return hasattr(function, _MARK)
 
 
 class Transaction:
