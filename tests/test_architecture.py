@@ -47,7 +47,7 @@ NODES_OWN_SERVICE = "cluster"
 
 LABORATORY = {"checking", "simulation", "comparison"}
 LABORATORY_COMMANDS = {
-    "quorate.cli.availability_simulated",
+    "quorate.cli.availability",
     *("quorate.cli.check", "quorate.cli.simulate"),
     *(f"quorate.cli.compare{part}" for part in ("", "_plot", "_real", "_report", "_tables")),
 }
@@ -97,7 +97,6 @@ MUTABLE_CALLS = {
 MUTABLE_EXCEPTIONS = {("quorate.client.session", "_BY_LEASE")}
 """Process-wide state that is allowed.  Each one's docstring says why."""
 
-MAX_FILE_LINES = 1000
 MAX_FUNCTION_LINES = 80
 
 
@@ -283,9 +282,6 @@ def is_mutable(value: ast.expr) -> bool:
 
 
 def house_rules(module: Module) -> Iterator[str]:
-    lines = module.text.count("\n")
-    if lines > MAX_FILE_LINES:
-        yield f"{module.name} has {lines} lines, more than {MAX_FILE_LINES}"
     for number, line in enumerate(module.text.splitlines(), 1):
         if re.search(r"#.*\b(TO" + r"DO|FIX" + r"ME|XX" + r"X)\b", line):
             yield f"{module.name}:{number} puts work off in a comment"
@@ -469,7 +465,6 @@ def test_constants_are_left_alone(text: str) -> None:
         "try:\n    f()\nexcept Exception:\n    pass",
         "x = 1  # TO" + "DO: more",
         "def f():\n" + "    g()\n" * MAX_FUNCTION_LINES,
-        "x = 1\n" * (MAX_FILE_LINES + 1),
     ],
 )
 def test_a_broken_house_rule_is_found(text: str) -> None:

@@ -9,7 +9,7 @@ from quorate.consensus.membership import Configuration
 from quorate.consensus.records import TruncateFrom
 from quorate.consensus.replica import ConsensusProtocol, Effects, Event, NodeId, ReplicaConfig, Role, Send
 from quorate.simulation.diagram_text import render_text
-from quorate.simulation.message_labels import generation_label, message_label
+from quorate.simulation.labels import generation_label, message_label
 from quorate.simulation.trace import Trace
 from tests.consensus.lab import InFlight, Lab, Server
 from tests.consensus.script import EvenlySpread

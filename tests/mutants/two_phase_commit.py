@@ -8,7 +8,6 @@ from tests.mutants.mutant import Change, Mutant
 
 _CORE: Final = "quorate.transactions.core"
 _COORDINATOR: Final = "quorate.transactions.coordinator"
-_LOCKS: Final = "quorate.transactions.locks"
 _PARTICIPANT: Final = "quorate.transactions.participant"
 _STATES: Final = "quorate.transactions.states"
 
@@ -18,7 +17,7 @@ def _at_once(messages: str) -> Change:
     return Change(_CORE, before, f"{before[:-1]} or type(message).__name__ in {messages!r}.split():")
 
 
-_RELEASE_OF_NOTHING: Final = Change(_LOCKS, "self._held.pop(owner)", "self._held.pop(owner, ())")
+_RELEASE_OF_NOTHING: Final = Change(_PARTICIPANT, "self._held.pop(owner)", "self._held.pop(owner, ())")
 _PROMISED: Final = "        self._core.save(transaction, record)\n"
 _RECOVER_LOCKS: Final = """            conflict = self.locks.acquire(transaction, prepared.reads, prepared.writes)
             assert conflict is None, f"{transaction} and another one were prepared with {conflict}"

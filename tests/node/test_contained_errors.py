@@ -17,7 +17,7 @@ import pytest
 from quorate.net.grpc.framing import PREFIX
 from quorate.net.grpc.server import GrpcServer
 from quorate.net.grpc.server_connection import ServerConnection
-from quorate.net.http1.connection import HttpConnection
+from quorate.net.http1.server import HttpConnection
 from quorate.net.http2.headers import encode
 from quorate.services.zookeeper.connection import Connection
 from quorate.testing.server import Server

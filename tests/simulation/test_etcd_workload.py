@@ -16,7 +16,7 @@ from quorate.simulation.faults import FAULTS
 from quorate.simulation.plan import Injection, Plan
 from quorate.simulation.run import run
 from quorate.simulation.services import EtcdUnderTest
-from quorate.simulation.workload_etcd.simulated import SimulatedEtcdWorkload
+from quorate.simulation.workload_etcd.workload import SimulatedEtcdWorkload
 
 SEEN_IN_A_SHORT_RUN = (
     *("Range", "Put", "DeleteRange", "Txn", "Compaction", "txns succeeded", "txns failed", "reads of the past"),

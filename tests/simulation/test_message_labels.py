@@ -9,7 +9,7 @@ from quorate.consensus.raft import messages as raft
 from quorate.consensus.records import Entry
 from quorate.consensus.replica import Message
 from quorate.consensus.zab import messages as zab
-from quorate.simulation.message_labels import generation_label, message_label
+from quorate.simulation.labels import generation_label, message_label
 
 ENTRIES = (Entry(7, 3, b"a"), Entry(8, 3, b"b"))
 BALLOT = 4_000_000_002

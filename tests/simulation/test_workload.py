@@ -15,8 +15,7 @@ from quorate.simulation.plan import Plan
 from quorate.simulation.scheduler import Simulation
 from quorate.simulation.trace import Trace
 from quorate.simulation.workload.client import WorkloadOptions
-from quorate.simulation.workload.simulated import SimulatedZooKeeperWorkload
-from quorate.simulation.workload.workload import Workload
+from quorate.simulation.workload.workload import SimulatedZooKeeperWorkload, Workload
 from quorate.simulation.zookeeper_store import SESSION_TIMEOUTS
 
 CLIENTS = 10

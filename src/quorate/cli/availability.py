@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import html
 import math
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from math import sqrt
 from pathlib import Path
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Literal
 
 import click
 
@@ -25,13 +29,136 @@ from quorate.availability import (
     undecided,
 )
 from quorate.cli.availability_graph import Description, describe_graph
-from quorate.cli.availability_plot import Curve, check_plot, write_plot
-from quorate.cli.availability_simulated import compare_with_simulation
 from quorate.cli.errors import CommandError
+from quorate.cli.plots import drawing, page, require_matplotlib, saved
 from quorate.cli.progress import ProgressLine
 from quorate.cli.tables import render_table
 from quorate.node.config import MAX_MEMBERS
 from quorate.node.protocols import PROTOCOL_NAMES
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+    from quorate.simulation.availability import State
+
+SHOWN = 10
+"""States in which the cluster did not do what the model says."""
+
+
+def compare_with_simulation(graph: Graph, protocol: str, states: int, seed: int, undecided: float) -> str:
+    """Live through so many states of the graph, and say how what came of them compares with the model.
+
+    `undecided` is the probability that no coordinator hears a majority over its own links.
+    """
+    # The simulator is not needed by anybody who only wants the sums.
+    from quorate.services.zookeeper.service import ZOOKEEPER
+    from quorate.simulation.availability import decides, draw_states
+    from quorate.simulation.undisturbed import undisturbed
+
+    line = ProgressLine(sys.stderr)
+    decided = 0
+    contrary: list[State] = []
+    for number, state in enumerate(draw_states(graph, states, seed)):
+        with undisturbed():
+            found = decides(state, protocol, ZOOKEEPER, seed + number)
+        decided += found
+        if found != state.somebody_hears_a_majority():
+            contrary.append(state)
+        done = number + 1
+        line.show(lambda done=done: f"{done} of {states} states simulated")  # type: ignore[misc]
+    line.clear()
+    error = sqrt(undecided * (1 - undecided) / states)
+    text = (
+        f"Simulated: whole nodes on {protocol}, in {states} states drawn with these probabilities. They had a leader\n"
+        f"whom a majority answers in {decided}, {decided / states:.4f} of them; the model says {1 - undecided:.4f}"
+        f" (majority; any, direct),\nto be met within {2 * error:.4f} in 19 of 20 such draws."
+    )
+    if not contrary:
+        return f"{text} In every one of the states the cluster did what the model says."
+    shown = "\n".join(f"  {_describe(state)}" for state in contrary[:SHOWN])
+    return f"{text}\nIn {len(contrary)} states the cluster did not do what the model says:\n{shown}"
+
+
+def _describe(state: State) -> str:
+    working = ", ".join(map(str, sorted(state.working))) or "none"
+    cut = ", ".join(f"{one}-{other}" for one, other in sorted(state.cut) if {one, other} <= state.working) or "none"
+    expected = "decides" if state.somebody_hears_a_majority() else "does not decide"
+    return f"by the model it {expected}: nodes that work: {working}; links cut between them: {cut}"
+
+
+FORMATS = (".svg", ".png", ".html")
+STYLES: Mapping[str, Literal[":", "-", "--"]] = MappingProxyType({"textbook": ":", "direct": "-", "relayed": "--"})
+LOWEST_SHOWN = 1e-12
+"""Below it curves are not drawn: what remains there is rounding."""
+
+
+@dataclass(frozen=True, slots=True)
+class Curve:
+    """One decision in one model over the failure of nodes."""
+
+    decision: str
+    coordinator: str
+    """Whose panel it belongs to: `node 0`, `any`; empty for all panels."""
+    model: str
+    """A key of STYLES."""
+    node_failures: tuple[float, ...]
+    undecided: tuple[float, ...]
+
+
+def check_plot(file: Path) -> None:
+    """Before much is computed in vain.  Raises click.UsageError and CommandError."""
+    if file.suffix.lower() not in FORMATS:
+        raise click.UsageError(f"a plot is written as {', '.join(FORMATS)}, not as {file.suffix or 'a file without'!r}")
+    require_matplotlib()
+
+
+def write_plot(file: Path, curves: Sequence[Curve], title: str, table: str) -> None:
+    """Raises OSError.  `table` goes into an HTML page only."""
+    form = file.suffix.lower()
+    figure = _figure(curves, title)
+    if form == ".png":
+        content = saved(figure, "png")
+    elif form == ".svg":
+        content = saved(figure, "svg")
+    else:
+        body = f"<h1>{html.escape(title)}</h1>\n{drawing(saved(figure, 'svg'))}\n<pre>{html.escape(table)}</pre>"
+        content = page("quorate availability", body).encode()
+    file.write_bytes(content)
+
+
+def _figure(curves: Sequence[Curve], title: str) -> Figure:
+    from matplotlib.figure import Figure
+    from matplotlib.lines import Line2D
+
+    panels = list(dict.fromkeys(curve.coordinator for curve in curves if curve.coordinator))
+    decisions = list(dict.fromkeys(curve.decision for curve in curves))
+    swept = curves[0].node_failures
+    values = [value for curve in curves for value in curve.undecided if value >= LOWEST_SHOWN]
+    lowest = min(values, default=LOWEST_SHOWN)  # a logarithmic axis without a curve would have no limits
+    figure = Figure(figsize=(6 * len(panels), 6.2), layout="constrained")
+    figure.suptitle(title, fontsize="medium", wrap=True)
+    for axes, panel in zip(figure.subplots(1, len(panels), sharey=True, squeeze=False)[0], panels, strict=True):
+        for curve in curves:
+            if curve.coordinator in ("", panel):
+                points = zip(curve.node_failures, curve.undecided, strict=True)
+                shown = [(x, y) for x, y in points if y >= LOWEST_SHOWN]
+                color = f"C{decisions.index(curve.decision)}"
+                axes.plot([x for x, _ in shown], [y for _, y in shown], STYLES[curve.model], color=color)
+        axes.set(
+            xscale="log",
+            yscale="log",
+            ylim=(lowest / 2, 2),
+            xlim=(swept[0], swept[-1]),
+            title=f"coordinator: {panel}",
+            xlabel="probability that a node has failed",
+        )
+        axes.grid(alpha=0.3)
+    figure.axes[0].set_ylabel("probability that no decision is reached")
+    legend = [Line2D([], [], color=f"C{number}", label=decision) for number, decision in enumerate(decisions)]
+    legend += [Line2D([], [], color="gray", linestyle=style, label=model) for model, style in STYLES.items()]
+    figure.legend(handles=legend, loc="outside lower center", ncols=4)
+    return figure
+
 
 EPILOG = """\b
 Examples:

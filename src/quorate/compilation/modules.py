@@ -9,7 +9,7 @@ Left out, though a node spends time in them:
   A connection decodes each header block once and remembers it.
 - Classes that have subclasses in modules that are not compiled, like the stores of services, and protocols of
   `typing` that others name as a base, like those of `net.grpc.calls`.
-- `net.http1.connection`: what h11 declares as bytes is often a bytearray, for which compiled code raises TypeError; and
+- `net.http1.server`: what h11 declares as bytes is often a bytearray, for which compiled code raises TypeError; and
   an `await` in a `finally` raised an exception there that had been dealt with long before.
 - `services.objects.door`, `http`, `ration` and `worker_*`: calls at the leader gained less than a tenth with
   them, and there was three times as much C for that group.

@@ -39,8 +39,8 @@ from quorate.consensus.replica import (
 from quorate.random_source import RandomSource
 from quorate.simulation.configuration_history import ChangeCounts
 from quorate.simulation.invariants import Counts, GroupInvariants
+from quorate.simulation.labels import generation_label, message_label
 from quorate.simulation.mailbox import Delivery, MailboxFaults
-from quorate.simulation.message_labels import generation_label, message_label
 from quorate.simulation.violation import Violation
 from quorate.simulation.watches import OwnInvariants, Watch, watch
 

@@ -14,8 +14,8 @@ from quorate.simulation.plan import Plan
 from quorate.simulation.scheduler import Simulation
 from quorate.simulation.store_agreement import StoreAgreement
 from quorate.simulation.under_test import CampaignService, Workload
-from quorate.simulation.workload.simulated import SimulatedZooKeeperWorkload
-from quorate.simulation.workload_etcd.simulated import SimulatedEtcdWorkload
+from quorate.simulation.workload.workload import SimulatedZooKeeperWorkload
+from quorate.simulation.workload_etcd.workload import SimulatedEtcdWorkload
 from quorate.simulation.workload_objects.workload import ObjectsUnderTest
 from quorate.simulation.workload_recipes.workload import RecipesUnderTest
 from quorate.simulation.zookeeper_store import ObservedStore, observed_zookeeper

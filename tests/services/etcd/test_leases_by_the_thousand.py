@@ -16,8 +16,8 @@ from quorate.services.etcd import etcd_pb2 as pb
 from quorate.services.etcd.auth import accounts
 from quorate.services.etcd.errors import EtcdError
 from quorate.services.etcd.header import HeaderWriter
-from quorate.services.etcd.leases import LeaseKeeper, keepalive, keeper, listing
-from quorate.services.etcd.leases.listing import LeaseList
+from quorate.services.etcd.leases import LeaseKeeper, keepalive, keeper
+from quorate.services.etcd.leases.keeper import LeaseList
 from quorate.services.etcd.leases.remaining import Question
 from quorate.services.etcd.store import Store
 from quorate.services.keepalive import clock, touches
@@ -73,7 +73,7 @@ class CountingList(LeaseList):
 
 
 def test_the_list_of_leases_is_written_in_pieces_and_once_for_all_who_ask(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listing, "PIECE", 10)
+    monkeypatch.setattr(keeper, "PIECE", 10)
     monkeypatch.setattr(keeper, "LeaseList", CountingList)
 
     async def run() -> None:

@@ -10,8 +10,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
-from quorate.net.grpc.client_call import ClientStream, NotSentError
-from quorate.net.grpc.client_connection import ClientConnection
+from quorate.net.grpc.client_connection import ClientConnection, ClientStream, NotSentError
 from quorate.net.grpc.headers import CONTENT_TYPE, format_timeout
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.net.http2.headers import encode

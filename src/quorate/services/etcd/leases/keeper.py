@@ -29,14 +29,15 @@ from quorate.services.etcd import commands
 from quorate.services.etcd import etcd_pb2 as pb
 from quorate.services.etcd.auth.callers import Callers
 from quorate.services.etcd.auth.rights import Rights
+from quorate.services.etcd.encoding import bytes_field, integer_field
 from quorate.services.etcd.errors import EtcdError
 from quorate.services.etcd.header import HeaderWriter
 from quorate.services.etcd.lease_table import LEASE_OVERHEAD_BYTES
 from quorate.services.etcd.leases import notes
 from quorate.services.etcd.leases.keepalive import KeepAliveStream, KeepAliveStreams
-from quorate.services.etcd.leases.listing import LeaseList
 from quorate.services.etcd.leases.remaining import RemainingTimes
 from quorate.services.etcd.parts import Parts
+from quorate.services.etcd.pieces import PIECE
 from quorate.services.etcd.proposing import Proposal, Proposer
 from quorate.services.etcd.readings import Reading
 from quorate.services.etcd.reads import Reads
@@ -46,7 +47,7 @@ from quorate.services.etcd.store import Store
 from quorate.services.interface import Group
 from quorate.services.keepalive import touches
 from quorate.services.keepalive.clock import KeepAliveClock
-from quorate.services.steps import Steps
+from quorate.services.steps import Steps, batches
 
 LOG: Final = logging.getLogger("quorate.etcd")
 
@@ -328,3 +329,29 @@ class LeaseKeeper:
         remaining_ms = self._remaining_here(read.lease)
         if remaining_ms is not None:
             self._group.tell(sender, notes.encode_told(read.number, remaining_ms))
+
+
+class LeaseList:
+    """As it was when it was made.  Whoever reads it writes what is missing, so those who come later have less to do."""
+
+    __slots__ = ("_left", "_parts", "_store")
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._left = batches([*store.leases], PIECE)
+        self._parts: list[bytes] = []
+
+    def write(self, limits: Rights | None, parts: Parts) -> Steps[Result]:
+        """`limits`: of a user, who has to be able to read all keys of all leases, as in etcd."""
+        if limits is not None and limits.root_error is not None:
+            for lease in [*self._store.leases.values()]:
+                keys = yield from self._store.keys_of(lease)
+                for some in batches(keys, PIECE):
+                    if not all(map(limits.may_read, some)):
+                        return Result(self._store.revision, b"", limits.key_error)
+                    yield len(some)
+        for leases in self._left:
+            self._parts.append(b"".join([bytes_field(2, integer_field(1, lease)) for lease in leases]))
+            yield PIECE
+        parts += self._parts
+        return Result(self._store.revision, b"")
