@@ -69,9 +69,9 @@ def tokens(heard: list[tuple[str, str]]) -> Mapping[str, str]:
     [
         ((), {}, "of-observers", "of-operators"),
         (("--token-file", "mine"), {}, "of-ann", "of-ann"),
-        ((), {"QUORATE_TOKEN_FILE": "mine"}, "of-ann", "of-ann"),
+        ((), {"QUORATE_ADMIN_TOKEN_FILE": "mine"}, "of-ann", "of-ann"),
         ((), {"QUORATE_ADMIN_TOKEN": "of-ci"}, "of-ci", "of-ci"),
-        ((), {"QUORATE_TOKEN": "17"}, "of-observers", "of-operators"),
+        ((), {"QUORATE_FENCING_TOKEN": "17"}, "of-observers", "of-operators"),
     ],
 )
 def test_where_a_token_comes_from(

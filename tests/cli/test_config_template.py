@@ -42,14 +42,18 @@ PRODUCTION: dict[str, Any] = {
     "data": "data",
     "protocol": "raft",
     "services": ["zookeeper", "etcd", "objects"],
-    "secret": "secret",
+    "secret_file": "secret",
     "insecure": ["zookeeper"],
     "members": {"0": "10.0.0.1:3181"},
     "listen": {"peer": "0.0.0.0:3181", "admin": "0.0.0.0:4181", "etcd": "10.0.0.1:2379", "objects": "0.0.0.0:8000"},
     "tls": {**TLS, "etcd": {"cert": "public.pem", "key": "public.key", "client_ca": "clients.pem"}},
-    "admin": {"operators": "operators", "observers": "observers", "hosts": ["quorate.example"]},
+    "admin": {
+        "operator_token_file": "operators",
+        "observer_token_file": "observers",
+        "allowed_hosts": ["quorate.example"],
+    },
     "audit": {"file": "audit.log", "requests": ["writes"]},
-    "objects": {"code": "shop.py", "tokens": "tokens"},
+    "objects": {"code": "shop.py", "token_file": "tokens"},
     "etcd": {"quota_bytes": 1 << 33},
     "timing": {"election_timeout_ms": 1000},
     "log": {"format": "json"},
@@ -99,12 +103,12 @@ def test_without_a_template_a_node_on_the_network_requires_certificates() -> Non
 def test_a_file_for_quorate_serve_can_be_a_template(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(
-        'cluster="c"\ndata="d"\nmembers={1="127.0.0.1:1"}\nlisten={objects="127.0.0.1:2"}\nobjects={tokens="t"}'
+        'cluster="c"\ndata="d"\nmembers={1="127.0.0.1:1"}\nlisten={objects="127.0.0.1:2"}\nobjects={token_file="t"}'
     )
     old = read_template(file, 1)
     template = settings_of(old)
     printed = render_node_config(NodeSpec("c", 1, "d", "raft", old.services, old.members), template)
-    assert tomllib.loads(printed)["objects"] == {"tokens": str(tmp_path / "t")}
+    assert tomllib.loads(printed)["objects"] == {"token_file": str(tmp_path / "t")}
     assert start_command(old.services, template) == "quorate serve CLASSES.py --config FILE"
 
 
@@ -135,8 +139,8 @@ def without(section: str, name: str = "") -> dict[str, Any]:
     ("settings", "message"),
     [
         (without("tls", "client_ca"), "objects port accepts connections without a certificate"),
-        (without("secret"), "peer port accepts peers without the cluster secret"),
-        (without("objects", "tokens"), "objects port accepts callers without a token"),
+        (without("secret_file"), "peer port accepts peers without the cluster secret"),
+        (without("objects", "token_file"), "objects port accepts callers without a token"),
         ({**without("admin"), "tls": {"cert": "a", "key": "b"}}, "admin port accepts requests without credentials"),
         ({**PRODUCTION, "insecure": ["admin", "zookeeper"]}, "admin port accepts unencrypted connections"),
         ({**PRODUCTION, "listen": {"zookeeper": "0.0.0.0:1"}}, "zookeeper port accepts unauthenticated connections"),

@@ -7,12 +7,12 @@ import signal
 from quorate import Server
 from tests.cli.command import run, running
 
-LEAD = 'echo "leads in term $QUORATE_TOKEN"; while :; do :; done'
+LEAD = 'echo "leads in term $QUORATE_FENCING_TOKEN"; while :; do :; done'
 
 
 def test_the_next_one_leads_when_the_first_has_ended(url: str) -> None:
     first = running(url, "elect", "/next", "--", "sh", "-c", LEAD)
-    second = running(url, "elect", "/next", "--", "sh", "-c", 'echo "$QUORATE_ELECTION $QUORATE_TOKEN"')
+    second = running(url, "elect", "/next", "--", "sh", "-c", 'echo "$QUORATE_ELECTION $QUORATE_FENCING_TOKEN"')
     with first as leader:
         assert leader.stdout is not None
         term = int(leader.stdout.readline().split()[-1])
@@ -27,11 +27,11 @@ def test_the_next_one_leads_when_the_first_has_ended(url: str) -> None:
 
 
 def test_again_stands_until_it_is_told_to_end(server: Server) -> None:
-    with running(server.address, "elect", "again", "--again", "--", "echo", "term") as process:
+    with running(server.address, "elect", "again", "--repeat", "--", "echo", "term") as process:
         assert process.stdout is not None
         assert [process.stdout.readline() for _ in range(2)] == [b"term\n"] * 2
     script = "echo term; while :; do :; done"
-    with running(server.address, "elect", "again", "--again", "--", "sh", "-c", script) as process:
+    with running(server.address, "elect", "again", "--repeat", "--", "sh", "-c", script) as process:
         assert process.stdout is not None
         process.stdout.readline()
         server.expire_sessions()

@@ -24,7 +24,7 @@ def fragile() -> Iterator[Server]:
 
 
 def test_the_command_runs_with_a_token(url: str) -> None:
-    script = 'echo "$QUORATE_LOCK $QUORATE_TOKEN"; exit 7'
+    script = 'echo "$QUORATE_LOCK $QUORATE_FENCING_TOKEN"; exit 7'
     results = [run(url, "lock", "/token", "--", "sh", "-c", script) for _ in range(2)]
     assert [result.returncode for result in results] == [7, 7]
     lines = [result.stdout.split() for result in results]
@@ -34,7 +34,7 @@ def test_the_command_runs_with_a_token(url: str) -> None:
 
 def test_one_at_a_time(url: str, tmp_path: Path) -> None:
     log = tmp_path / "log"
-    script = f'echo "$QUORATE_TOKEN" >> {log}; kill -0 $$; kill -0 $$; echo "$QUORATE_TOKEN" >> {log}'
+    script = f'echo "$QUORATE_FENCING_TOKEN" >> {log}; kill -0 $$; kill -0 $$; echo "$QUORATE_FENCING_TOKEN" >> {log}'
     with contextlib.ExitStack() as stack:
         for process in [stack.enter_context(running(url, "lock", "/one", "--", "sh", "-c", script)) for _ in range(4)]:
             assert process.wait() == 0

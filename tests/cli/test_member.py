@@ -242,7 +242,7 @@ def test_add_says_how_to_start_the_node(lab: Lab) -> None:
     config = make_config(tomllib.loads(settings[0]))
     assert (config.cluster, config.node, config.join, sorted(config.members)) == ("lab", 3, True, [0, 1, 2, 3])
     assert str(config.members[3]) == "10.0.0.4:3181"
-    assert (config.secret, config.tls) == (None, None)
+    assert (config.secret_file, config.tls) == (None, None)
 
 
 @pytest.mark.parametrize(

@@ -141,19 +141,19 @@ def test_closing_the_pipe_stops_the_process() -> None:
 def test_set_converts_each_value_to_the_type_of_its_setting(tmp_path: Path, started: list[NodeConfig]) -> None:
     settings = (
         *("join=true", "cluster=2026", "name=true", "timing.election_timeout_ms=1_000", "insecure=true"),
-        *("audit.requests=reads,writes", 'admin.hosts=["a.example", "b.example"]', "services=etcd"),
+        *("audit.requests=reads,writes", 'admin.allowed_hosts=["a.example", "b.example"]', "services=etcd"),
     )
     result = run(tmp_path, *(f"--set={setting}" for setting in settings))
     assert result.exit_code == 5, result.output
     (config,) = started
     assert (config.join, config.cluster, config.name, config.timing.election_timeout_ms) == (True, "2026", "true", 1000)
-    assert (config.audit.requests, config.admin.hosts) == (("reads", "writes"), ("a.example", "b.example"))
+    assert (config.audit.requests, config.admin.allowed_hosts) == (("reads", "writes"), ("a.example", "b.example"))
     assert config.services == ("etcd",) and "peer" in config.insecure
     assert "must be true" in run(tmp_path, "--set", "join=yes").output
 
 
 def test_admin_hosts_alone_do_not_protect_the_admin_listener(tmp_path: Path, started: list[NodeConfig]) -> None:
-    settings = ("listen.admin=0.0.0.0:4181", "tls.cert=a.pem", "tls.key=a.key", "admin.hosts=a.example")
+    settings = ("listen.admin=0.0.0.0:4181", "tls.cert=a.pem", "tls.key=a.key", "admin.allowed_hosts=a.example")
     result = run(tmp_path, *(f"--set={setting}" for setting in settings))
     assert "whoever connects could change the cluster" in result.output
     assert not started

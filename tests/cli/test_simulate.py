@@ -103,8 +103,8 @@ def test_the_faults_are_listed_with_a_line_each(simulate: Fake) -> None:
         ("--nodes 0", "0 is not in the range"),
         ("--duration 0", "0.0 is not in the range"),
         ("--seeds 2 --trace t.jsonl", "--trace is of a single run"),
-        ("--twice --diagram d.html", "--diagram is of a single run"),
-        ("--no-shrink --shrink-tries 3", "--shrink-tries and --no-shrink contradict each other"),
+        ("--check-determinism --diagram d.html", "--diagram is of a single run"),
+        ("--no-shrink --max-shrink-runs 3", "--max-shrink-runs and --no-shrink contradict each other"),
         ("--output nowhere", "nowhere is no folder"),
         ("--trace nowhere/t.jsonl", "nowhere is no folder"),
         ("--plan missing.json", "cannot read missing.json: No such file"),
@@ -247,7 +247,7 @@ def test_a_violation_is_told_shrunk_recorded_and_can_be_repeated(simulate: Fake)
         assert Trace.read(file).events[-1].kind == "violation"
     assert repeat_plan in Path("quorate-failure-5.html").read_text(encoding="utf-8")
 
-    again = simulate(*shlex.split(repeat_seed)[2:], "--shrink-tries", "1", run=run_poisoned)
+    again = simulate(*shlex.split(repeat_seed)[2:], "--max-shrink-runs", "1", run=run_poisoned)
     assert "VIOLATION in seed 5 after 22.500 simulated s" in again.output
     write_plan(plan, Path("quorate-failure-5.plan.json"))
     again = simulate(*shlex.split(repeat_plan)[2:], run=run_poisoned)
@@ -271,7 +271,7 @@ def test_without_shrinking_the_whole_plan_is_written(simulate: Fake, tmp_path: P
 
 
 def test_tries_are_bounded(simulate: Fake) -> None:
-    result = simulate("--seed", "5", "--shrink-tries", "2", run=run_poisoned)
+    result = simulate("--seed", "5", "--max-shrink-runs", "2", run=run_poisoned)
     assert "Shrunk by 2 runs:" in result.output
     assert len(read_plan(Path("quorate-failure-5.plan.json")).injections) > 1
 
@@ -299,10 +299,10 @@ def test_a_failure_as_json(simulate: Fake) -> None:
 
 
 def test_a_run_that_differs_from_itself_is_a_violation(simulate: Fake) -> None:
-    result = simulate("--seeds", "6", "--faults", "none", "--jobs", "2", "--twice", run=run_by_process)
+    result = simulate("--seeds", "6", "--faults", "none", "--jobs", "2", "--check-determinism", run=run_by_process)
     assert result.exit_code == 1
     assert "  check    determinism\n" in result.output
-    assert "  repeat   quorate simulate --seed 3 --faults none --twice\n" in result.output
+    assert "  repeat   quorate simulate --seed 3 --faults none --check-determinism\n" in result.output
     assert not list(Path().glob("quorate-failure*"))
 
 

@@ -168,7 +168,7 @@ def test_the_nodes_settings(tmp_path: Path) -> None:
         assert config.listen.peer == config.members[node] == Address("127.0.0.1", 3181 + node)
         assert config.listen.admin == Address("127.0.0.1", 4181 + node)
         assert config.data == tmp_path / f"node-{node}" / "data"
-        assert config.secret == tmp_path / "secret"
+        assert config.secret_file == tmp_path / "secret"
         assert config.admin == AdminConfig(tmp_path / "operators", tmp_path / "observers")
 
 

@@ -28,6 +28,7 @@ from quorate.node.config import (
     render_config,
 )
 from quorate.node.objects_settings import ObjectsConfig
+from quorate.node.settings_reader import RENAMED_KEYS
 
 MINIMAL = """
 cluster = "lab"
@@ -67,8 +68,8 @@ def test_a_minimal_file_gets_the_defaults(tmp_path: Path) -> None:
     assert config.etcd == EtcdConfig(2 << 30, 3 << 19, 128, 600_000)
     assert config.tls is None
     assert (config.timing, config.limits, config.storage) == (TimingConfig(), LimitsConfig(), StorageConfig())
-    assert config.limits.max_frame_bytes == 1 << 20
-    assert config.storage.snapshot_log_bytes == 64 << 20
+    assert config.limits.max_request_bytes == 1 << 20
+    assert config.storage.snapshot_threshold_bytes == 64 << 20
 
 
 def test_overrides_win_over_the_file(tmp_path: Path) -> None:
@@ -142,7 +143,7 @@ def test_the_message_names_the_file_and_lists_the_problems(tmp_path: Path) -> No
         ({"timing": {"election_timeout_ms": 400.5}}, "timing.election_timeout_ms = 400.5: must be a whole number"),
         ({"limits": {"max_connections": 0}}, "limits.max_connections = 0: must be a whole number from 1 to 1000000"),
         ({"limits": {"max_connections": "9"}}, 'limits.max_connections = "9": must be a whole number'),
-        ({"limits": {"max_frame_bytes": 8 << 20}}, "limits.max_unread_bytes = 4194304: must be at least"),
+        ({"limits": {"max_request_bytes": 8 << 20}}, "limits.max_output_buffer_bytes = 4194304: must be at least"),
         ({"services": []}, "services = []: must be a list of at least one of: zookeeper, etcd"),
         ({"services": 3}, "services = 3: must be a list of at least one of: zookeeper, etcd"),
         ({"services": ["etcd", "consul"]}, '"consul" is no service: there are zookeeper, etcd'),
@@ -152,8 +153,8 @@ def test_the_message_names_the_file_and_lists_the_problems(tmp_path: Path) -> No
         ({"services": ["objects"]}, "objects.code is not set: name the Python file"),
         ({"listen": {"objects": "127.0.0.1:8000"}}, "is for objects, which are not served: run `quorate serve FILE`"),
         (
-            {"objects": {"code": "a.py", "call_limit_ms": 9}},
-            "objects.call_limit_ms = 9: must be a whole number from 100",
+            {"objects": {"code": "a.py", "call_timeout_ms": 9}},
+            "objects.call_timeout_ms = 9: must be a whole number from 100",
         ),
         ({"etcd": {"quota_bytes": 5}}, "etcd.quota_bytes = 5: must be a whole number from 1048576"),
         ({"etcd": {"quota-bytes": 5}}, "etcd.quota-bytes: no such setting; did you mean etcd.quota_bytes?"),
@@ -270,15 +271,15 @@ def configs(draw: st.DrawFn) -> NodeConfig:
             "listen": {"zookeeper": "[::1]:2000", "admin": "0.0.0.0:2001", "etcd": "10.1.1.1:2379"},
             "services": draw(st.lists(st.sampled_from([*SERVICE_GROUPS]), min_size=1)),
             "etcd": section(EtcdConfig, "quota_bytes", "max_txn_ops"),
-            "objects": {"code": "shop.py", **section(ObjectsConfig, "call_limit_ms", "memory_bytes")},
+            "objects": {"code": "shop.py", **section(ObjectsConfig, "call_timeout_ms", "max_memory_bytes")},
             **draw(
                 st.sampled_from(
                     [{}, {"tls": {"cert": "c", "key": "k"}}, {"tls": {"cert": "c", "key": "k", "client_ca": '"'}}]
                 )
             ),
             "timing": section(TimingConfig, "election_timeout_ms"),
-            "limits": section(LimitsConfig, "max_connections", "max_tail_bytes", "hold_ms"),
-            "storage": section(StorageConfig, "snapshot_log_bytes"),
+            "limits": section(LimitsConfig, "max_connections", "max_log_cache_bytes", "leader_wait_timeout_ms"),
+            "storage": section(StorageConfig, "snapshot_threshold_bytes"),
             "log": draw(st.sampled_from([{}, {"format": "json", "level": "error"}])),
         }
     )
@@ -296,3 +297,16 @@ def test_values_of_any_type_are_refused_and_never_crash(value: Any) -> None:
             make_config(minimal(**{name: value}))
         except ConfigError as error:
             assert error.problems
+
+
+@pytest.mark.parametrize(("old", "new"), RENAMED_KEYS.items())
+def test_renamed_key_is_rejected_with_its_new_name(old: str, new: str) -> None:
+    section, _, key = old.rpartition(".")
+    in_file = {section: {key: 1}} if section else {key: 1}
+    assert problems(minimal(**in_file)) == (f"{old}: this setting was renamed to {new}",)
+
+    with pytest.raises(ConfigError, match=f"was renamed to {new}"):
+        make_config(minimal(), {old: "1"})
+
+    value = "1048576" if new.endswith("max_request_bytes") else "134217728" if new.endswith("_bytes") else "1000"
+    make_config(minimal(), {new: value})

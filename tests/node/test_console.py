@@ -47,8 +47,8 @@ def folder(tmp_path: Path) -> Path:
 def badges(folder: Path, clock: Clock) -> Badges:
     return Badges(
         {
-            "operator": Tokens("admin.operators", "operator", folder / "operators"),
-            "observer": Tokens("admin.observers", "observer", folder / "observers"),
+            "operator": Tokens("admin.operator_token_file", "operator", folder / "operators"),
+            "observer": Tokens("admin.observer_token_file", "observer", folder / "observers"),
         },
         clock,
     )
@@ -94,7 +94,7 @@ def test_who_loses_his_token_is_out(folder: Path) -> None:
                 "node": 0,
                 "data": "data",
                 "members": {"0": "127.0.0.1:3181"},
-                "admin": {"operators": "operators"},
+                "admin": {"operator_token_file": "operators"},
             },
             folder=folder,
         )

@@ -16,7 +16,7 @@ from quorate.services.zookeeper.protocol import PING_XID, Create, Op
 from tests.node.whole_nodes import WholeNodes, endpoint_of
 from tests.services.zookeeper.raw import Raw
 
-SMALL_TAIL = LimitsConfig(max_tail_bytes=64 << 10)
+SMALL_TAIL = LimitsConfig(max_log_cache_bytes=64 << 10)
 LOADING_S = 6.0
 
 

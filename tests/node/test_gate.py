@@ -42,7 +42,14 @@ def tokens(tmp_path: Path) -> NodeConfig:
     }.items():
         (tmp_path / name).write_text(content)
         (tmp_path / name).chmod(0o600)
-    return config(tmp_path, admin={"operators": "operators", "observers": "observers", "hosts": ["quorate.example"]})
+    return config(
+        tmp_path,
+        admin={
+            "operator_token_file": "operators",
+            "observer_token_file": "observers",
+            "allowed_hosts": ["quorate.example"],
+        },
+    )
 
 
 async def change(body: Body) -> Answer:
@@ -167,14 +174,14 @@ def test_clients_of_services_are_operators_only_by_the_same_authority(tmp_path: 
     assert [gate.permits(*each) for each in asked] == [True, False, False, False]
     assert Gate(config(tmp_path)).permits(ANYBODY, "etcd"), "nobody can say who he is"
     (tmp_path / "o").touch(0o600)
-    assert not Gate(config(tmp_path, admin={"operators": "o"})).permits(ANYBODY, "etcd"), "it takes a token"
+    assert not Gate(config(tmp_path, admin={"operator_token_file": "o"})).permits(ANYBODY, "etcd"), "it takes a token"
 
 
 # --- files -------------------------------------------------------------------------------------
 
 
 def test_tokens_are_read_again(tokens: NodeConfig, caplog: pytest.LogCaptureFixture) -> None:
-    gate, file = Gate(tokens), tokens.admin.operators
+    gate, file = Gate(tokens), tokens.admin.operator_token_file
     assert file is not None
     file.write_text("new-token-of-ann")
     gate.refresh()
@@ -184,14 +191,15 @@ def test_tokens_are_read_again(tokens: NodeConfig, caplog: pytest.LogCaptureFixt
     gate.refresh()
     assert may(gate, token="new-token-of-ann") == "nothing" and may(gate, token="token-of-bob-001") == "look"
     assert [record.message for record in caplog.records] == [
-        f"nobody is let in by a token: admin.operators: every user of this machine can read {file}: chmod 600 {file}"
+        "nobody is let in by a token: admin.operator_token_file: "
+        f"every user of this machine can read {file}: chmod 600 {file}"
     ]
 
 
 @pytest.mark.parametrize(
     ("content", "mode", "problem"),
     [
-        ("a", 0o644, "admin.operators: every user of this machine can read"),
+        ("a", 0o644, "admin.operator_token_file: every user of this machine can read"),
         ("token-of-ann-001\nb c token-of-ann-002", 0o600, "line 2: expected TOKEN or NAME TOKEN"),
         ("ann \n", 0o600, "line 1: .* at least 16 characters"),
         (None, 0, "cannot be read: No such file"),
@@ -202,7 +210,7 @@ def test_a_file_that_cannot_be_used_is_refused(tmp_path: Path, content: str | No
         (tmp_path / "o").write_text(content)
         (tmp_path / "o").chmod(mode)
     with pytest.raises(OSError, match=problem):
-        Gate(config(tmp_path, admin={"operators": "o"}))
+        Gate(config(tmp_path, admin={"operator_token_file": "o"}))
 
 
 # --- from where --------------------------------------------------------------------------------
@@ -223,7 +231,7 @@ def test_a_file_that_cannot_be_used_is_refused(tmp_path: Path, content: str | No
     ],
 )
 def test_no_page_in_a_browser_can_change_anything(tmp_path: Path, headers: dict[str, Any], code: int) -> None:
-    gate = Gate(config(tmp_path, admin={"hosts": ["Quorate.example"]}))
+    gate = Gate(config(tmp_path, admin={"allowed_hosts": ["Quorate.example"]}))
     assert asked(gate, "/snapshot", "POST", **headers)[0] == code
     assert asked(gate, "/status", **headers)[0] == 200, "who only looks may call the node as he likes"
     assert asked(gate, "/backup", **headers)[0] == (200 if code == 415 else code)

@@ -40,7 +40,7 @@ def exposed(made: NodeConfig) -> list[str]:
         ({"listen": OPEN, "insecure": ["etcd", "peer"]}, ["admin", "zookeeper"]),
         ({"listen": OPEN, "tls": MUTUAL}, []),
         ({"listen": OPEN, "tls": TLS}, ["peer", "admin"]),
-        ({"listen": OPEN, "tls": TLS, "admin": {"operators": "tokens"}}, ["peer"]),
+        ({"listen": OPEN, "tls": TLS, "admin": {"operator_token_file": "tokens"}}, ["peer"]),
         ({"listen": OPEN, "tls": {"etcd": TLS}}, ["peer", "admin", "zookeeper"]),
         ({"listen": OPEN, "services": ["etcd"], "tls": {"etcd": TLS}}, ["peer", "admin"]),
     ],
@@ -68,10 +68,10 @@ def test_a_listener_takes_from_its_own_section_what_differs() -> None:
 
 def test_what_is_written_reads_back() -> None:
     made = config(
-        secret="secret",
+        secret_file="secret",
         insecure=["etcd"],
         tls={**MUTUAL, "etcd": {"client_ca": "clients.pem"}},
-        admin={"operators": "o", "observers": "p", "hosts": ["db1.example"]},
+        admin={"operator_token_file": "o", "observer_token_file": "p", "allowed_hosts": ["db1.example"]},
         audit={"file": "audit.log", "requests": ["writes"]},
     )
     assert made.admin == AdminConfig(Path("/etc/o"), Path("/etc/p"), ("db1.example",))
@@ -85,9 +85,9 @@ def test_what_is_written_reads_back() -> None:
         ({"tls": {"etcd": {"ca": "a"}}}, "tls.etcd.cert is not set"),
         ({"tls": {"etcd": {**TLS, "crt": "a"}}}, "tls.etcd.crt: no such setting; did you mean tls.etcd.cert?"),
         ({"tls": {"etcd": True}}, "tls.etcd = true: must be a section, [tls.etcd]"),
-        ({"admin": {"hosts": "a"}}, 'admin.hosts = "a": must be a list of names'),
+        ({"admin": {"allowed_hosts": "a"}}, 'admin.allowed_hosts = "a": must be a list of names'),
         ({"audit": {"requests": ["all"]}}, 'audit.requests = ["all"]: must be a list of reads, writes'),
-        ({"secret": 7}, "secret = 7: must be the path of a file"),
+        ({"secret_file": 7}, "secret_file = 7: must be the path of a file"),
     ],
 )
 def test_a_wrong_setting_is_explained(settings: dict[str, Any], said: str) -> None:

@@ -18,7 +18,7 @@ from quorate.storage.snapshots import Receiver, SnapshotWriter
 from tests.marks import thorough
 from tests.node.whole_nodes import PROTOCOL, WholeNodes, endpoint_of
 
-SMALL_TAIL = LimitsConfig(max_tail_bytes=64 << 10, max_message_bytes=16 << 10)
+SMALL_TAIL = LimitsConfig(max_log_cache_bytes=64 << 10, max_message_bytes=16 << 10)
 
 
 def client_of(cluster: WholeNodes, *nodes: int) -> ZooKeeperClient:

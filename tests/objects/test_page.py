@@ -64,7 +64,7 @@ def test_the_page(shop: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pyt
         )
 
         names = {**vars(shop), "pytest": pytest}
-        monkeypatch.setenv("QUORATE_OBJECTS", server.objects)
+        monkeypatch.setenv("QUORATE_OBJECTS_URL", server.objects)
         run(FIRST_CALLS.replace('"http://localhost:8000"', ""), names)
         assert f"```\n{capsys.readouterr().out}```" in TEXT
         run(CALLS, names)

@@ -125,7 +125,7 @@ def test_what_runs_wild_is_stopped_and_blamed(
         await asyncio.to_thread(file.write_text, "1 / 0")  # edited: that is for the next start of the nodes
         eaten = (await beside.call(1, "eat")).results[0].problem
         assert eaten is not None
-        assert eaten.message == "Wild.eat wanted more memory than objects.memory_bytes allows"
+        assert eaten.message == "Wild.eat wanted more memory than objects.max_memory_bytes allows"
 
         too_long = Problem("too_long", "TooLong", "it took longer than 0.4 s, and was stopped")
         assert (await beside.call(2, "match")).problem == too_long

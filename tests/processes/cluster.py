@@ -38,7 +38,7 @@ READY_S = 60.0
 
 PROTOCOL = os.environ.get("QUORATE_PROTOCOL")
 
-SMALL_STORAGE = {"storage": {"segment_bytes": 1 << 16, "snapshot_log_bytes": 1 << 17}}
+SMALL_STORAGE = {"storage": {"segment_bytes": 1 << 16, "snapshot_threshold_bytes": 1 << 17}}
 """The smallest log that is allowed: snapshots and changes of segments come after a few hundred writes."""
 
 Value = TypeVar("Value")

@@ -291,7 +291,7 @@ def test_a_client_that_never_reads_its_replies_costs_bounded_memory(cluster: Clu
     node = cluster.nodes[0]
     setter = cluster.client([node])
     setter.create("/large", b"x" * 900_000)
-    limit_bytes = node.config.limits.max_unread_bytes
+    limit_bytes = node.config.limits.max_output_buffer_bytes
     before_bytes = node.resident_bytes()
     peak_bytes = [0]
     request = frame(get_data_body(1, "/large"))

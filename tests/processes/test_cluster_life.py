@@ -85,7 +85,7 @@ def test_status_tells_by_its_exit_code_whether_there_is_a_quorum(cluster: Cluste
 
 
 def test_a_follower_that_missed_more_than_the_log_holds_is_sent_a_snapshot(make_cluster: MakeCluster) -> None:
-    settings = {**SMALL_STORAGE, "limits": {"max_tail_bytes": 1 << 16}}
+    settings = {**SMALL_STORAGE, "limits": {"max_log_cache_bytes": 1 << 16}}
     cluster = make_cluster(settings=settings).start()
     lagging = cluster.followers()[0]
     client = cluster.client([node for node in cluster.nodes if node is not lagging])

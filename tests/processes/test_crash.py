@@ -53,7 +53,7 @@ def kill_for_a_while(cluster: Cluster, chance: random.Random, seconds: float) ->
 def test_what_was_acknowledged_survives_kill_9(make_cluster: MakeCluster) -> None:
     print(f"QUORATE_CRASH_SEED={SEED}")
     chance = random.Random(SEED)
-    cluster = make_cluster(settings={**SMALL_STORAGE, "limits": {"max_tail_bytes": 1 << 16}}).start()
+    cluster = make_cluster(settings={**SMALL_STORAGE, "limits": {"max_log_cache_bytes": 1 << 16}}).start()
     writers = [Writer(cluster, f"writer-{i}") for i in range(WRITERS)]
     phases = max(2, round(CRASH_SECONDS / PHASE_SECONDS))
     kills = 0

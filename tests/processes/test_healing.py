@@ -16,7 +16,7 @@ from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 
-MANY_SEGMENTS = {"storage": {"segment_bytes": 1 << 16, "snapshot_log_bytes": 64 << 20}}
+MANY_SEGMENTS = {"storage": {"segment_bytes": 1 << 16, "snapshot_threshold_bytes": 64 << 20}}
 """Small files of the log, and no snapshot that would let old ones go."""
 FILES = 5
 """The last two of a log's files may hold nothing yet: one is written, one is a spare."""
@@ -112,7 +112,7 @@ def test_a_node_that_is_damaged_again_and_again_is_refilled_each_time(make_clust
 @pytest.mark.thorough
 def test_while_one_node_is_refilled_another_that_is_damaged_does_not_vote_either(make_cluster: MakeCluster) -> None:
     """A refill of many megabytes leaves the time to stop the node as a learner."""
-    cluster = make_cluster(settings={"limits": {"max_tail_bytes": 1 << 16}}).start()
+    cluster = make_cluster(settings={"limits": {"max_log_cache_bytes": 1 << 16}}).start()
     client = cluster.client()
     for number in range(100):
         client.create(f"/large-{number}", bytes(500_000))

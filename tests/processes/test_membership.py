@@ -160,7 +160,7 @@ def roles(members: Mapping[str, Any]) -> dict[int, str]:
 def test_members_come_and_go_under_load_and_kill_9(make_cluster: MakeCluster) -> None:
     print(f"QUORATE_CRASH_SEED={SEED}")
     chance = random.Random(SEED)
-    cluster = make_cluster(nodes=1, settings={**SMALL_STORAGE, "limits": {"max_tail_bytes": 1 << 16}}).start()
+    cluster = make_cluster(nodes=1, settings={**SMALL_STORAGE, "limits": {"max_log_cache_bytes": 1 << 16}}).start()
     writers = [Writer(cluster, f"writer-{i}", WINDOW, PAUSE_S) for i in range(WRITERS)]
     change = Change(cluster, writers, chance)
     phase = 0

@@ -130,7 +130,7 @@ def test_one_node_with_settings_wants_tokens_and_survives_its_code(tmp_path: Pat
         data = "data"
         members = {{0 = "127.0.0.1:{peer}"}}
         listen = {{admin = "127.0.0.1:{admin}", objects = "127.0.0.1:{port}"}}
-        objects = {{tokens = "tokens", call_limit_ms = 500}}
+        objects = {{token_file = "tokens", call_timeout_ms = 500}}
         """
     )
     command = [sys.executable, "-m", "quorate", "serve", str(tmp_path / "wild.py"), "--config", str(settings)]

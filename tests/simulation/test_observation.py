@@ -39,8 +39,8 @@ NODES = 3
 SETTINGS = ClusterSettings(
     NODES,
     ZOOKEEPER,
-    limits=LimitsConfig(max_tail_bytes=64 << 10, max_message_bytes=16 << 10),
-    storage=StorageConfig(segment_bytes=1 << 16, snapshot_log_bytes=1 << 17),
+    limits=LimitsConfig(max_log_cache_bytes=64 << 10, max_message_bytes=16 << 10),
+    storage=StorageConfig(segment_bytes=1 << 16, snapshot_threshold_bytes=1 << 17),
 )
 
 

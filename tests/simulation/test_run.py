@@ -50,7 +50,7 @@ def test_a_campaign_finds_nothing(service: str, seeds: int, required: tuple[str,
 @pytest.mark.slow
 @pytest.mark.parametrize("service", [*thorough("zookeeper"), "etcd"])
 def test_every_run_is_the_same_again(service: str) -> None:
-    report = campaign("--service", service, "--seeds", "1", "--duration", "4", "--twice")
+    report = campaign("--service", service, "--seeds", "1", "--duration", "4", "--check-determinism")
     assert report["coverage"]["operations"] > 200
 
 

@@ -177,7 +177,7 @@ def test_it_leaves_the_process_as_it_was(tmp_path: Path, monkeypatch: pytest.Mon
 def production_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QUORATE_URL", "https://127.0.0.1:1")
     monkeypatch.setenv("QUORATE_CA", "production-ca.pem")
-    monkeypatch.setenv("QUORATE_OBJECTS", "http://127.0.0.1:1")
+    monkeypatch.setenv("QUORATE_OBJECTS_URL", "http://127.0.0.1:1")
 
 
 def test_client_without_an_address_uses_the_fixture(

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     import ssl
 
 TOKEN: Final = "QUORATE_ADMIN_TOKEN"
-"""QUORATE_TOKEN is another thing: what `quorate lock` gives to its command."""
+"""QUORATE_FENCING_TOKEN is another thing: what `quorate lock` gives to its command."""
 _FILE: Final = click.Path(exists=True, dir_okay=False)
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -44,7 +44,7 @@ token_option = click.option(
     "--token-file",
     type=_FILE,
     metavar="FILE",
-    envvar="QUORATE_TOKEN_FILE",
+    envvar="QUORATE_ADMIN_TOKEN_FILE",
     show_envvar=True,
     help=f"An operator's or observer's token, if you have no certificate.  [default: that of ./{DATA}]",
 )

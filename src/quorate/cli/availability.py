@@ -203,7 +203,9 @@ docs/availability.md says how it is computed and what the model leaves out.
 
 
 @click.command(epilog=EPILOG)
-@click.option("--nodes", type=int, help="How many nodes, up to 12.  [default: 5, or as many as --links names]")
+@click.option(
+    "--nodes", type=int, metavar="N", help="How many nodes, up to 12.  [default: 5, or as many as --links names]"
+)
 @click.option(
     "--node-failure",
     "node_failures",
@@ -233,7 +235,9 @@ docs/availability.md says how it is computed and what the model leaves out.
     help="Flexible quorums to compare. May be given several times.  "
     "[default: Q2 one below a majority, Q1 the least that is safe]",
 )
-@click.option("--coordinator", type=int, default=0, show_default=True, help="The node of the columns that name one.")
+@click.option(
+    "--coordinator", type=int, metavar="ID", default=0, show_default=True, help="The node of the columns that name one."
+)
 @click.option(
     "--plot",
     "plot_file",
@@ -250,7 +254,7 @@ docs/availability.md says how it is computed and what the model leaves out.
 @click.option(
     "--protocol", type=click.Choice(PROTOCOL_NAMES), default=PROTOCOL_NAMES[0], show_default=True, help="Of --simulate."
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="Of --simulate.")
+@click.option("--seed", type=int, metavar="N", default=0, show_default=True, help="Of --simulate.")
 def availability(
     nodes: int | None,
     node_failures: Sequence[str],

@@ -44,7 +44,12 @@ folder_option = click.option(
 
 def days_option(default: int) -> Callable[[FC], FC]:
     return click.option(
-        "--days", type=click.IntRange(1, 36500), default=default, show_default=True, help="How long it is valid."
+        "--days",
+        type=click.IntRange(1, 36500),
+        metavar="N",
+        default=default,
+        show_default=True,
+        help="How long it is valid.",
     )
 
 

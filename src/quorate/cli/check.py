@@ -81,6 +81,7 @@ docs/checking.md has the formats and models in full.
 @click.option("--independent", is_flag=True, help="Values of an EDN history are [key value], as of jepsen.independent.")
 @click.option(
     "--max-steps",
+    metavar="N",
     type=click.IntRange(min=1),
     default=DEFAULT_MAX_STEPS,
     show_default=True,

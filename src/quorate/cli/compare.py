@@ -90,7 +90,9 @@ class VariantName(StringChoice):
     metavar="N",
     help="Nodes of a simulated cluster.",
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="What the simulated figures follow from.")
+@click.option(
+    "--seed", type=int, metavar="N", default=0, show_default=True, help="What the simulated figures follow from."
+)
 @click.option("--quick", is_flag=True, help="Fewer requests, crashes and rounds.")
 @click.option("--real/--no-real", default=True, help="Also measure real nodes on this machine.  [default: real]")
 @click.option(

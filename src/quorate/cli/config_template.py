@@ -119,7 +119,7 @@ def render_node_config(spec: NodeSpec, template: Settings, in_use: Collection[Ad
     elif PurePath(settings.get("objects", {}).get("code", "")).name == CLASSES:
         del settings["objects"]["code"]
     comments = {
-        "secret": "the same file as on the other nodes",
+        "secret_file": "the same file as on the other nodes",
         "cert": f"this node's own: quorate certs node {spec.node} {spec.peer.host}",
     }
     return "\n".join(f"  {line}" for line in _toml_lines(settings, comments))

@@ -19,9 +19,9 @@ PAUSE_S: Final = 1.0
 EPILOG = f"""\b
 Examples:
   quorate elect scheduler -- ./scheduler                 on each machine; one of them runs it
-  quorate elect scheduler --again -- ./scheduler         the same for ever, as a service
+  quorate elect scheduler --repeat -- ./scheduler        the same for ever, as a service
 
-The command finds the election's name in QUORATE_ELECTION, and in QUORATE_TOKEN the number of its term, which grows
+The command finds the election's name in QUORATE_ELECTION, and in QUORATE_FENCING_TOKEN the number of its term, which grows
 from leader to leader.  The error output says who leads.
 
 {PROMISE}
@@ -29,10 +29,10 @@ from leader to leader.  The error output says who leads.
 
 
 @click.command(epilog=EPILOG)
-@click.option("--again", is_flag=True, help="When the command has ended, or the leadership was lost, stand again.")
+@click.option("--repeat", is_flag=True, help="When the command has ended, or the leadership was lost, stand again.")
 @task_options("QUORATE_ELECTION")
 @cluster_options
-def elect(cluster: Cluster, task: Task, again: bool) -> None:
+def elect(cluster: Cluster, task: Task, repeat: bool) -> None:
     """Run a command when this machine is elected leader of NAME.
 
     The others stand by: when the command ends, or its machine fails, the next one runs it.
@@ -55,11 +55,11 @@ def elect(cluster: Cluster, task: Task, again: bool) -> None:
             ended = run_while_held(cluster, task, stand, wait)
         except (Lost, Unavailable) as error:
             # A cluster that was never there is a mistake in the command; one that is away comes back.
-            if not again or (terms == 1 and isinstance(error, NoAnswer)):
+            if not repeat or (terms == 1 and isinstance(error, NoAnswer)):
                 raise
             click.echo(error.message, err=True)
         else:
-            if not again or ended.told_to_end:
+            if not repeat or ended.told_to_end:
                 ended.leave()
             say(f"the command has ended, with exit code {ended.code}")
         time.sleep(PAUSE_S)

@@ -16,9 +16,9 @@ _CREDENTIALS: Final = frozenset({"certificate", "secret", "token", "login"})
 _WITHOUT: Final = MappingProxyType(
     {
         "certificate": "accepts connections without a certificate (see tls.client_ca, tls.ca and insecure)",
-        "secret": "accepts peers without the cluster secret (see secret)",
-        "token": "accepts callers without a token (see objects.tokens)",
-        "login": "accepts requests without credentials (see tls.ca and admin.operators)",
+        "secret": "accepts peers without the cluster secret (see secret_file)",
+        "token": "accepts callers without a token (see objects.token_file)",
+        "login": "accepts requests without credentials (see tls.ca and admin.operator_token_file)",
         "tls": "accepts unencrypted connections (see [tls] and insecure)",
         "loopback": "accepts unauthenticated connections from other machines (see [listen])",
     }

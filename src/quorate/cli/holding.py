@@ -102,8 +102,10 @@ def task_options(variable: str) -> Callable[[Command], Command]:
     def decorate(command: Command) -> Command:
         @click.argument("name", callback=not_empty)
         @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
-        @click.option("--timeout", type=click.FloatRange(0), metavar="S", help=TIMEOUT_HELP)
-        @click.option("--ttl", type=click.FloatRange(2), default=10, show_default=True, metavar="S", help=TTL_HELP)
+        @click.option("--timeout", type=click.FloatRange(0), metavar="SECONDS", help=TIMEOUT_HELP)
+        @click.option(
+            "--ttl", type=click.FloatRange(2), default=10, show_default=True, metavar="SECONDS", help=TTL_HELP
+        )
         @functools.wraps(command)
         def with_task(name: str, timeout: float | None, ttl: float, **rest: Any) -> None:
             command(task=Task(name, rest.pop("command"), ttl, timeout, {variable: name}), **rest)
@@ -172,7 +174,7 @@ async def _run(task: Task, held: Held, environment: Mapping[str, str], guard: Gu
     keeping = asyncio.ensure_future(keeper.keep())
     has_ended = False
     try:
-        running = HeldCommand(guard, task.command, {**environment, "QUORATE_TOKEN": str(held.token)})
+        running = HeldCommand(guard, task.command, {**environment, "QUORATE_FENCING_TOKEN": str(held.token)})
         code = await running.wait()
         has_ended = True
     except OSError as error:

@@ -64,8 +64,11 @@ def node_config(
         "join": mark.formed,
         "members": {str(member): str(ports.addresses(member)["peer"]) for member in range(mark.nodes)},
         "listen": {name: str(address) for name, address in ports.addresses(node).items()},
-        "secret": str((data / SECRET).absolute()),
-        "admin": {name: str((data / name).absolute()) for name in (OPERATORS, OBSERVERS)},
+        "secret_file": str((data / SECRET).absolute()),
+        "admin": {
+            "operator_token_file": str((data / OPERATORS).absolute()),
+            "observer_token_file": str((data / OBSERVERS).absolute()),
+        },
     }
     try:
         return make_config(own, settings, source="--set")

@@ -19,9 +19,9 @@ EPILOG = f"""\b
 Examples:
   quorate lock backup -- ./backup.sh --full
   quorate lock backup --timeout 0 -- ./backup.sh       only if nobody else runs it now
-  quorate lock migration -- sh -c './migrate --fence "$QUORATE_TOKEN"'
+  quorate lock migration -- sh -c './migrate --fence "$QUORATE_FENCING_TOKEN"'
 
-The command finds the lock's name in QUORATE_LOCK, and in QUORATE_TOKEN a number that grows from holder to holder:
+The command finds the lock's name in QUORATE_LOCK, and in QUORATE_FENCING_TOKEN a number that grows from holder to holder:
 whoever stores what it writes can refuse a lower one than it has seen.
 
 {PROMISE}

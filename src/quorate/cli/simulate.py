@@ -74,7 +74,7 @@ Examples:
   quorate simulate --seeds 300 --nodes 5 --keep-going
   quorate simulate --seed 17 --trace run.jsonl --diagram run.html
   quorate simulate --faults crash,power-loss --duration 20
-  quorate simulate --seeds 20 --twice           is every run the same when it is run again?
+  quorate simulate --seeds 20 --check-determinism   is every run the same when it is run again?
   quorate simulate --plan quorate-failure-17.plan.json
 
 \b
@@ -150,7 +150,7 @@ class FiniteRange(click.FloatRange):
 
 
 @click.command(epilog=EPILOG)
-@click.option("--seed", type=int, default=0, show_default=True, metavar="N", help="The first seed.")
+@click.option("--seed", type=int, metavar="N", default=0, show_default=True, metavar="N", help="The first seed.")
 @click.option("--seeds", type=click.IntRange(1), default=1, show_default=True, metavar="N", help="How many seeds.")
 @click.option(
     "--protocol",
@@ -199,7 +199,9 @@ class FiniteRange(click.FloatRange):
 @click.option("--list-faults", is_flag=True, help="Print the names of the faults and what each does.")
 @click.option("--jobs", type=click.IntRange(1, 1024), metavar="N", help="Processes.  [default: one for each core]")
 @click.option("--keep-going", is_flag=True, help="Run all seeds, also after a violation.")
-@click.option("--twice", is_flag=True, help="Run each seed twice; a difference is a violation of determinism.")
+@click.option(
+    "--check-determinism", is_flag=True, help="Run each seed twice; a difference is a violation of determinism."
+)
 @click.option(
     "--plan",
     "plan_file",
@@ -217,7 +219,7 @@ class FiniteRange(click.FloatRange):
     "--shrink/--no-shrink", default=None, help="Make a failing run smaller.  [default: yes, but not with --plan]"
 )
 @click.option(
-    "--shrink-tries",
+    "--max-shrink-runs",
     type=click.IntRange(1),
     default=SHRINK_TRIES,
     show_default=True,
@@ -247,12 +249,12 @@ def simulate(
     list_faults: bool,
     jobs: int | None,
     keep_going: bool,
-    twice: bool,
+    check_determinism: bool,
     plan_file: Path | None,
     trace: Path | None,
     diagram: Path | None,
     shrink: bool | None,
-    shrink_tries: int,
+    max_shrink_runs: int,
     output: Path,
     as_json: bool,
 ) -> None:
@@ -284,10 +286,10 @@ def simulate(
         plan_file=plan_file,
         jobs=jobs or os.cpu_count() or 1,
         keep_going=keep_going,
-        twice=twice,
+        check_determinism=check_determinism,
         trace=trace,
         diagram=diagram,
-        shrink_tries=shrink_tries if (plan_file is None if shrink is None else shrink) else 0,
+        max_shrink_runs=max_shrink_runs if (plan_file is None if shrink is None else shrink) else 0,
         output=output,
         as_json=as_json,
     )
@@ -301,10 +303,10 @@ def _refuse_contradictions(ctx: click.Context) -> None:
             if name in given:
                 raise click.UsageError(f"--{name} and --plan contradict each other: the plan says it already.")
     for name in ("trace", "diagram"):
-        if name in given and (ctx.params["seeds"] > 1 or ctx.params["twice"]):
-            raise click.UsageError(f"--{name} is of a single run: leave --seeds and --twice out.")
-    if "shrink_tries" in given and ctx.params["shrink"] is False:
-        raise click.UsageError("--shrink-tries and --no-shrink contradict each other.")
+        if name in given and (ctx.params["seeds"] > 1 or ctx.params["check_determinism"]):
+            raise click.UsageError(f"--{name} is of a single run: leave --seeds and --check-determinism out.")
+    if "max_shrink_runs" in given and ctx.params["shrink"] is False:
+        raise click.UsageError("--max-shrink-runs and --no-shrink contradict each other.")
 
 
 def _refuse_unwritable(output: Path, plan: Path | None, trace: Path | None, diagram: Path | None) -> None:
@@ -378,10 +380,10 @@ class Request:
     """Where the only plan came from, if from a file."""
     jobs: int
     keep_going: bool
-    twice: bool
+    check_determinism: bool
     trace: Path | None
     diagram: Path | None
-    shrink_tries: int
+    max_shrink_runs: int
     """0: do not shrink."""
     output: Path
     as_json: bool
@@ -461,7 +463,7 @@ class Console:
             self.laboratory.run,
             request.jobs,
             keep_going=request.keep_going,
-            twice=request.twice,
+            twice=request.check_determinism,
             on_tick=lambda: self.progress.show(self._progress_text),
         )
         with closing(summaries):
@@ -542,11 +544,11 @@ class Console:
         if failed.check in (HANG, DETERMINISM):
             self._say(f"A violation of {failed.check} is neither shrunk nor drawn: no run of it can be relied on.")
             return
-        progress = Progress(failed, request.shrink_tries)
-        is_copy = request.plan_file is not None and not request.shrink_tries
+        progress = Progress(failed, request.max_shrink_runs)
+        is_copy = request.plan_file is not None and not request.max_shrink_runs
         files = _files(request.plan_file) if is_copy and request.plan_file else _files_of_seed(request, failed)
         try:
-            if request.shrink_tries:
+            if request.max_shrink_runs:
                 self._shrink(progress)
         finally:
             # Also where Ctrl-C ends the shrinking: what was found so far is worth having.
@@ -588,7 +590,7 @@ class Console:
             self._say(
                 "WARNING: the recorded run was not the same as the run before it "
                 f"({recorded.summary.check or 'no violation'}, digest {recorded.summary.digest[:16]} "
-                f"instead of {smallest.digest[:16]}). The simulation is not deterministic; --twice finds out more."
+                f"instead of {smallest.digest[:16]}). The simulation is not deterministic; --check-determinism finds out more."
             )
         if recorded.diagram:
             self._say(f"\nThe last relevant events:\n\n{recorded.diagram}\n")
@@ -613,7 +615,7 @@ class Console:
             command = report.command_of_file(self.request.plan_file)
         else:
             command = report.command_of(plan, tuple(self.laboratory.faults))
-        return f"{command} --twice" if check == DETERMINISM else command
+        return f"{command} --check-determinism" if check == DETERMINISM else command
 
     def _say(self, text: str) -> None:
         if text and not self.request.as_json:

@@ -49,7 +49,7 @@ R = TypeVar("R")
 Consistency = Literal["strong", "session", "eventual"]
 
 DEFAULT_ADDRESS: Final = "http://localhost:8000"
-ENVIRONMENT: Final = "QUORATE_OBJECTS"
+ENVIRONMENT: Final = "QUORATE_OBJECTS_URL"
 FIRST_PAUSE_S: Final = 0.02
 LONGEST_PAUSE_S: Final = 0.5
 LONGEST_LEARN_PAUSE_S: Final = 60.0
@@ -83,7 +83,7 @@ class ObjectsOptions(TypedDict, total=False):
     timeout: float
     """Seconds that a call may take, 10 by default."""
     token: str
-    """Of `objects.tokens`, where the nodes want one."""
+    """Of `objects.token_file`, where the nodes want one."""
     ca: str | os.PathLike[str]
     """PEM file of the authorities that sign the nodes' certificates; without it, those of this machine."""
     cert: str | os.PathLike[str]
@@ -113,7 +113,7 @@ class AsyncObjects:
             await shop.run(place_order, "ann", "apples", 3)
 
     `address` is the URL of one node, or of several; the others are found through it.  Without it the variable
-    QUORATE_OBJECTS counts, and at last port 8000 of this machine.
+    QUORATE_OBJECTS_URL counts, and at last port 8000 of this machine.
 
     A call whose answer is lost is asked for again, at another node, and takes effect once all the same.
 

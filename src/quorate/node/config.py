@@ -43,7 +43,7 @@ from quorate.node.protection import (
 from quorate.node.protection import TlsConfig as TlsConfig
 from quorate.node.protection import render as render_protection
 from quorate.node.protocols import EXAMPLE, PROTOCOL_NAMES, check_quorums, protocol_text, protocols_of
-from quorate.node.settings_reader import SettingsReader, toml_value
+from quorate.node.settings_reader import RENAMED_KEYS, SettingsReader, toml_value
 
 SettingValue: TypeAlias = str | int
 
@@ -124,25 +124,25 @@ class TimingConfig:
 class LimitsConfig:
     """What a node bears before it slows somebody down or sends them away.  Sizes in bytes."""
 
-    max_frame_bytes: int = _number(1 << 20, 1 << 10, 64 << 20)
+    max_request_bytes: int = _number(1 << 20, 1 << 10, 64 << 20)
     """The largest request that a client may send."""
     max_connections: int = _number(10_000, 1, 1_000_000)
     """Client connections to one service of this node."""
     max_requests_in_flight: int = _number(1_000, 1, 1_000_000)
     """Unanswered requests of one connection before the node stops reading from it."""
-    max_unread_bytes: int = _number(4 << 20, 64 << 10, 1 << 30)
+    max_output_buffer_bytes: int = _number(4 << 20, 64 << 10, 1 << 30)
     """Further unsent replies that a client which has stopped reading may gather before the node closes it."""
     quota_bytes: int = _number(2 << 30, 1 << 20, 1 << 40)
     """Znodes take at most this, and so do objects; then they cannot grow.  Keys have `etcd.quota_bytes`."""
-    max_bytes_in_flight: int = _number(16 << 20, 64 << 10, 128 << 20)
+    max_in_flight_bytes: int = _number(16 << 20, 64 << 10, 128 << 20)
     """Log entries sent to one peer and not yet acknowledged by it."""
     max_message_bytes: int = _number(1 << 20, 4 << 10, 64 << 20)
     """Log entries in one message to a peer, unless a single entry is larger."""
     max_uncommitted_bytes: int = _number(64 << 20, 64 << 10, 4 << 30)
     """A leader takes no more writes while this much waits to be committed."""
-    max_tail_bytes: int = _number(32 << 20, 64 << 10, 4 << 30)
+    max_log_cache_bytes: int = _number(32 << 20, 64 << 10, 4 << 30)
     """Committed log entries kept in memory for lagging peers; one further behind gets a snapshot."""
-    hold_ms: int = _number(3_000, 0, 60_000)
+    leader_wait_timeout_ms: int = _number(3_000, 0, 60_000)
     """How long (ms) a write waits for a leader to be elected before it is refused."""
 
 
@@ -152,7 +152,7 @@ class StorageConfig:
 
     segment_bytes: int = _number(16 << 20, 1 << 16, 1 << 30)
     """Size of one preallocated file of the log."""
-    snapshot_log_bytes: int = _number(64 << 20, 1 << 17, 64 << 30)
+    snapshot_threshold_bytes: int = _number(64 << 20, 1 << 17, 64 << 30)
     """A snapshot is taken when the log has grown by this much since the last one."""
 
 
@@ -174,7 +174,7 @@ class EtcdConfig:
     """A simple token is good for so long after its last use."""
     bcrypt_cost: int = _number(10, 4, 31)
     """Of hashing a password: each more takes twice as long."""
-    history_s: int = _number(3_600, 0, 86_400 * 3_650)
+    auto_compaction_retention_s: int = _number(3_600, 0, 86_400 * 3_650)
     """Older versions of keys are forgotten after this long (s).  0, as in etcd: only when a client compacts them."""
 
 
@@ -219,7 +219,7 @@ class NodeConfig:
     """Of every listener without one of its own; None: they speak in the clear."""
     tls_of: Mapping[str, TlsConfig] = field(default_factory=lambda: MappingProxyType({}))
     """Listener -> its own."""
-    secret: Path | None = None
+    secret_file: Path | None = None
     """File with what all nodes of the cluster know, and nobody else: who does not is no peer."""
     insecure: tuple[str, ...] = ()
     """Listeners that may be reached in the clear from other machines."""
@@ -281,10 +281,10 @@ def protections(config: NodeConfig) -> dict[str, list[str]]:
         if name == "admin":
             applies["login"] = config.admin.has_tokens or (tls is not None and tls.ca is not None)
         elif name == "peer":
-            applies |= {"certificate": needs_tls, "secret": config.secret is not None}
+            applies |= {"certificate": needs_tls, "secret": config.secret_file is not None}
         else:
             applies["certificate"] = needs_tls and tls is not None and tls.client_ca is not None
-            applies["token"] = name == "objects" and config.objects.tokens is not None
+            applies["token"] = name == "objects" and config.objects.token_file is not None
         found[name] = [protection for protection, is_set in applies.items() if is_set]
     return found
 
@@ -371,7 +371,7 @@ def render_config(config: NodeConfig) -> str:
         *([f"protocol = {toml_value(config.protocol)}"] if config.protocol is not None else []),
         f"services = {json.dumps(config.services)}",
         *([f"join = {str(config.join).lower()}"] if config.join is not None else []),
-        *([f"secret = {toml_value(config.secret)}"] if config.secret is not None else []),
+        *([f"secret_file = {toml_value(config.secret_file)}"] if config.secret_file is not None else []),
         *([f"insecure = {toml_value(config.insecure)}"] if config.insecure else []),
         "",
         "[members]",
@@ -406,7 +406,7 @@ _NUMBER_SECTIONS = MappingProxyType(
 )
 _LISTENERS = tuple(setting.name for setting in fields(ListenConfig))
 _KNOWN = (
-    *("cluster", "node", "name", "data", "protocol", "services", "join", "secret", "insecure"),
+    *("cluster", "node", "name", "data", "protocol", "services", "join", "secret_file", "insecure"),
     *("members", "listen", "tls", "admin", "audit", "log", "objects"),
     *(f"listen.{name}" for name in _LISTENERS),
     *_NUMBER_SECTIONS,
@@ -444,7 +444,7 @@ class _Reader(SettingsReader):
         etcd = self._numbers("etcd", EtcdConfig)
         zookeeper = self._numbers("zookeeper", ZooKeeperConfig)
         tls, tls_of = read_tls(self)
-        secret = self.path("secret", self.tree["secret"], "file") if "secret" in self.tree else None
+        secret_file = self.path("secret_file", self.tree["secret_file"], "file") if "secret_file" in self.tree else None
         insecure, admin, audit, log = read_insecure(self), read_admin(self), read_audit(self), read_log(self)
         if timing is not None:
             self._check_timing(timing)
@@ -482,7 +482,7 @@ class _Reader(SettingsReader):
             etcd,
             tls,
             tls_of,
-            secret,
+            secret_file,
             insecure,
             admin,
             audit,
@@ -500,6 +500,9 @@ class _Reader(SettingsReader):
                 self._refuse_unknown(value, f"{prefix}{name}.")
 
     def _unknown(self, name: str) -> None:
+        if name in RENAMED_KEYS:
+            self.problems.append(f"{name}: this setting was renamed to {RENAMED_KEYS[name]}")
+            return
         # A setting is often right and in the wrong section, so the bare names are compared too.
         last = name.rpartition(".")[2]
         by_last = {known.rpartition(".")[2]: known for known in _KNOWN}
@@ -694,12 +697,12 @@ class _Reader(SettingsReader):
             )
 
     def _check_limits(self, limits: LimitsConfig, etcd: EtcdConfig | None) -> None:
-        for name in ("max_uncommitted_bytes", "max_unread_bytes"):
-            if getattr(limits, name) < limits.max_frame_bytes:
+        for name in ("max_uncommitted_bytes", "max_output_buffer_bytes"):
+            if getattr(limits, name) < limits.max_request_bytes:
                 self.wrong(
                     f"limits.{name}",
                     getattr(limits, name),
-                    f"must be at least limits.max_frame_bytes ({limits.max_frame_bytes}), "
+                    f"must be at least limits.max_request_bytes ({limits.max_request_bytes}), "
                     "or the largest request could never pass",
                 )
         if etcd is not None and limits.max_uncommitted_bytes < etcd.max_request_bytes:
@@ -719,10 +722,10 @@ class _Reader(SettingsReader):
             )
 
     def _check_storage(self, storage: StorageConfig) -> None:
-        if storage.snapshot_log_bytes < 2 * storage.segment_bytes:
+        if storage.snapshot_threshold_bytes < 2 * storage.segment_bytes:
             self.wrong(
-                "storage.snapshot_log_bytes",
-                storage.snapshot_log_bytes,
+                "storage.snapshot_threshold_bytes",
+                storage.snapshot_threshold_bytes,
                 f"must be at least twice storage.segment_bytes ({storage.segment_bytes}), "
                 "because a snapshot frees whole segments only",
             )

@@ -62,11 +62,16 @@ class Gate:
     def __init__(self, config: NodeConfig) -> None:
         """Raises OSError that names the setting."""
         tls = config.tls_at("admin")
-        files: dict[Kind, Path | None] = {"operator": config.admin.operators, "observer": config.admin.observers}
-        self._tokens = {kind: Tokens(f"admin.{kind}s", kind, path) for kind, path in files.items() if path is not None}
+        files: dict[Kind, Path | None] = {
+            "operator": config.admin.operator_token_file,
+            "observer": config.admin.observer_token_file,
+        }
+        self._tokens = {
+            kind: Tokens(f"admin.{kind}_token_file", kind, path) for kind, path in files.items() if path is not None
+        }
         self.badges = Badges(self._tokens)
-        callers = config.objects.tokens
-        self.callers = None if callers is None else Tokens("objects.tokens", "caller", callers)
+        callers = config.objects.token_file
+        self.callers = None if callers is None else Tokens("objects.token_file", "caller", callers)
         """Who may call objects; None: whoever can connect."""
         self._cluster = config.cluster
         self._is_open = not self._tokens and (tls is None or tls.ca is None)
@@ -74,7 +79,7 @@ class Gate:
         self._certificate = tls.cert if tls is not None else None
         listen = config.listen
         addresses = (listen.peer, listen.admin, *config.clients().values(), *config.members.values())
-        hosts = ("localhost", *config.admin.hosts, *(address.host for address in addresses))
+        hosts = ("localhost", *config.admin.allowed_hosts, *(address.host for address in addresses))
         self._hosts = {host.lower() for host in hosts}
         self._certified = self._read_certificate()
         self._signer = tls.ca if tls is not None else None
@@ -131,7 +136,7 @@ class Gate:
         return self._is_open or (signer is not None and signer == self._signer and self._right_of(who) is Right.CHANGE)
 
     def operator_by_token(self, token: str) -> Principal | None:
-        """Return the operator who owns a token, or None if it is not in `admin.operators`."""
+        """Return the operator who owns a token, or None if it is not in `admin.operator_token_file`."""
         tokens = self._tokens.get("operator")
         name = None if tokens is None else tokens.holder_of(token)
         return None if name is None else Principal(name, Proof.TOKEN)
@@ -140,7 +145,7 @@ class Gate:
         """Why a change is not taken from where this request comes, whoever sends it."""
         host, origin = request.headers.get("host", ""), request.headers.get("origin")
         if not self._is_known(host):
-            problem = f"this node is not known as {host!r}: use an address, or put the name into admin.hosts"
+            problem = f"this node is not known as {host!r}: use an address, or put the name into admin.allowed_hosts"
             return json_answer({"problem": problem}, HTTPStatus.MISDIRECTED_REQUEST)
         if origin is not None and origin.partition("://")[2] != host:
             return json_answer({"problem": f"a page of {origin!r} may change nothing"}, HTTPStatus.FORBIDDEN)

@@ -84,7 +84,7 @@ LINK_INTERVAL_MS = 250
 MAX_STOP_WAIT_MS = 800
 FORMAT_RETRY_MS = 5_000
 MAX_PEER_FRAME_BYTES = 256 << 20
-"""Above what one flush may hold for a peer: `limits.max_bytes_in_flight` and one entry more."""
+"""Above what one flush may hold for a peer: `limits.max_in_flight_bytes` and one entry more."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,10 +213,10 @@ class Node:
             election_timeout_ms=timing.election_timeout_ms,
             max_election_timeout_ms=timing.longest_election_timeout_ms,
             heartbeat_interval_ms=timing.heartbeat_interval_ms,
-            max_bytes_in_flight=limits.max_bytes_in_flight,
+            max_bytes_in_flight=limits.max_in_flight_bytes,
             max_message_bytes=limits.max_message_bytes,
             max_uncommitted_bytes=limits.max_uncommitted_bytes,
-            max_tail_bytes=limits.max_tail_bytes,
+            max_tail_bytes=limits.max_log_cache_bytes,
         )
 
     def _build_snapshotter(self) -> Snapshotter:
@@ -228,7 +228,7 @@ class Node:
             self._links,
             self.handshake,
             self._watch.metrics,
-            self.config.storage.snapshot_log_bytes,
+            self.config.storage.snapshot_threshold_bytes,
             self._fail,
         )
 
@@ -242,7 +242,7 @@ class Node:
             store,
             self._host,
             self._environment,
-            self.config.limits.hold_ms,
+            self.config.limits.leader_wait_timeout_ms,
         )
         group.attach(hosted.service.create_door(store, group, self._door_config(hosted)))
         return group
@@ -273,10 +273,10 @@ class Node:
             host=hosted.host,
             port=hosted.port,
             admin=str(config.listen.admin),
-            max_frame_bytes=config.limits.max_frame_bytes,
+            max_frame_bytes=config.limits.max_request_bytes,
             max_connections=config.limits.max_connections,
             max_requests_in_flight=config.limits.max_requests_in_flight,
-            max_unread_bytes=config.limits.max_unread_bytes,
+            max_unread_bytes=config.limits.max_output_buffer_bytes,
             quota_bytes=config.limits.quota_bytes,
             margin_ms=2 * config.timing.election_timeout_ms,
             cluster_id=self._identity.cluster_id,

@@ -16,11 +16,11 @@ class ObjectsConfig:
 
     code: Path | None = None
     """The file with the classes, absolute."""
-    tokens: Path | None = None
+    token_file: Path | None = None
     """File with a token in each line; callers need one of them.  None: whoever can connect may call."""
-    call_limit_ms: int = field(default=5_000, metadata={"low": 100, "high": 600_000})
+    call_timeout_ms: int = field(default=5_000, metadata={"low": 100, "high": 600_000})
     """A method that takes longer is stopped, and its process with it."""
-    memory_bytes: int = field(default=1 << 30, metadata={"low": 64 << 20, "high": 1 << 40})
+    max_memory_bytes: int = field(default=1 << 30, metadata={"low": 64 << 20, "high": 1 << 40})
     """What the process with the user's code may have."""
     idempotency_retention_s: int = field(default=86_400, metadata={"low": 1, "high": 365 * 86_400})
     """How long the result of a request with an opaque `Idempotency-Key` is kept."""
@@ -35,8 +35,10 @@ def read_objects(reader: SettingsReader, is_served: bool) -> ObjectsConfig:
         values["code"] = reader.path("objects.code", section["code"], "Python file")
     elif is_served:
         reader.missing("objects.code", "name the Python file with the classes that are to be served")
-    if "tokens" in section:
-        values["tokens"] = reader.path("objects.tokens", section["tokens"], "file with a token in each line")
+    if "token_file" in section:
+        values["token_file"] = reader.path(
+            "objects.token_file", section["token_file"], "file with a token in each line"
+        )
     for setting in fields(ObjectsConfig):
         if setting.metadata and setting.name in section:
             value, low, high = section[setting.name], setting.metadata["low"], setting.metadata["high"]

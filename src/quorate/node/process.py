@@ -209,7 +209,7 @@ def _make_service(name: str, config: NodeConfig, callers: Tokens | None) -> Serv
         objects = config.objects
         assert objects.code is not None, "the settings were checked"
         options = WorkerOptions(
-            objects.code, objects.call_limit_ms / 1000, objects.memory_bytes, config.log, config.node
+            objects.code, objects.call_timeout_ms / 1000, objects.max_memory_bytes, config.log, config.node
         )
         holder_of = None if callers is None else callers.holder_of
         key_limits = OpaqueKeyLimits(objects.idempotency_retention_s * 1000, objects.idempotency_cache_bytes)
@@ -222,7 +222,7 @@ def _make_service(name: str, config: NodeConfig, callers: Tokens | None) -> Serv
     return make_service(
         EtcdOptions(
             quota_bytes=etcd.quota_bytes,
-            history_ms=etcd.history_s * 1_000,
+            history_ms=etcd.auto_compaction_retention_s * 1_000,
             max_txn_ops=etcd.max_txn_ops,
             max_request_bytes=etcd.max_request_bytes,
             watch_progress_interval_ms=etcd.watch_progress_interval_ms,

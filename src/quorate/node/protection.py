@@ -1,4 +1,4 @@
-"""The settings that say who may come in: `[tls]`, `secret`, `insecure`, `[admin]` and `[audit]`.
+"""The settings that say who may come in: `[tls]`, `secret_file`, `insecure`, `[admin]` and `[audit]`.
 
 insecure = ["zookeeper"]       # may be reached in the clear from other machines; true: all listeners may
 
@@ -44,16 +44,16 @@ class TlsConfig:
 class AdminConfig:
     """Who may use the admin listener, beside those with a certificate from `tls.ca`."""
 
-    operators: Path | None = None
+    operator_token_file: Path | None = None
     """File with a token in each line, of those who may change the cluster."""
-    observers: Path | None = None
+    observer_token_file: Path | None = None
     """The same of those who may only look."""
-    hosts: tuple[str, ...] = ()
+    allowed_hosts: tuple[str, ...] = ()
     """Further names under which people reach the listener."""
 
     @property
     def has_tokens(self) -> bool:
-        return self.operators is not None or self.observers is not None
+        return self.operator_token_file is not None or self.observer_token_file is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,14 +109,14 @@ def read_admin(reader: SettingsReader) -> AdminConfig:
     section = reader.section("admin") or {}
     files = {
         name: reader.path(f"admin.{name}", section[name], "file with a token in each line")
-        for name in ("operators", "observers")
+        for name in ("operator_token_file", "observer_token_file")
         if name in section
     }
-    hosts = section.get("hosts", [])
+    hosts = section.get("allowed_hosts", [])
     if not isinstance(hosts, list) or not all(isinstance(host, str) for host in hosts):
-        reader.wrong("admin.hosts", hosts, "must be a list of names, without ports")
+        reader.wrong("admin.allowed_hosts", hosts, "must be a list of names, without ports")
         hosts = []
-    return AdminConfig(files.get("operators"), files.get("observers"), tuple(hosts))
+    return AdminConfig(files.get("operator_token_file"), files.get("observer_token_file"), tuple(hosts))
 
 
 def read_audit(reader: SettingsReader) -> AuditConfig:
@@ -148,7 +148,7 @@ def exposure(listener: str, tls: TlsConfig | None, admin: AdminConfig) -> str | 
     if listener == "admin" and tls.ca is None and not admin.has_tokens:
         return (
             "whoever connects could change the cluster. Set tls.ca, which signs operators' certificates, or "
-            'admin.operators, a file of tokens; or insecure = ["admin"]'
+            'admin.operator_token_file, a file of tokens; or insecure = ["admin"]'
         )
     return None
 

@@ -5,7 +5,28 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
+
+RENAMED_KEYS: Mapping[str, str] = MappingProxyType(
+    {
+        "secret": "secret_file",
+        "limits.max_frame_bytes": "limits.max_request_bytes",
+        "limits.max_unread_bytes": "limits.max_output_buffer_bytes",
+        "limits.max_bytes_in_flight": "limits.max_in_flight_bytes",
+        "limits.max_tail_bytes": "limits.max_log_cache_bytes",
+        "limits.hold_ms": "limits.leader_wait_timeout_ms",
+        "storage.snapshot_log_bytes": "storage.snapshot_threshold_bytes",
+        "etcd.history_s": "etcd.auto_compaction_retention_s",
+        "objects.call_limit_ms": "objects.call_timeout_ms",
+        "objects.memory_bytes": "objects.max_memory_bytes",
+        "objects.tokens": "objects.token_file",
+        "admin.operators": "admin.operator_token_file",
+        "admin.observers": "admin.observer_token_file",
+        "admin.hosts": "admin.allowed_hosts",
+    }
+)
+"""Maps each former configuration key to its current name. A former key is rejected with an error that names both."""
 
 
 class SettingsReader:

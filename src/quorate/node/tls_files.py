@@ -54,17 +54,17 @@ def open_tls(config: NodeConfig) -> dict[str, TlsFiles]:
 
 def read_secret(config: NodeConfig) -> bytes | None:
     """What all nodes of the cluster know, if they have such a thing.  Raises OSError that names the setting."""
-    path = config.secret
+    path = config.secret_file
     if path is None:
         return None
     try:
         secret = path.read_bytes().strip()
     except OSError as error:
-        raise OSError(f"secret: {path} cannot be read: {error.strerror}") from error
-    refuse_readable("secret", path)
+        raise OSError(f"secret_file: {path} cannot be read: {error.strerror}") from error
+    refuse_readable("secret_file", path)
     if len(secret) < LEAST_SECRET_BYTES:
         raise OSError(
-            f"secret: {path} has {len(secret)} characters, and needs at least {LEAST_SECRET_BYTES} that nobody can "
+            f"secret_file: {path} has {len(secret)} characters, and needs at least {LEAST_SECRET_BYTES} that nobody can "
             f"guess: openssl rand -hex 32 > {path}"
         )
     return secret

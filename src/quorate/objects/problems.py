@@ -46,7 +46,7 @@ def problem_of(error: BaseException, what: str) -> Problem:
     if isinstance(error, Unfit):
         return Problem("failed", name, f"{what} left a state that its declaration does not allow; {SEE_LOG}")
     if isinstance(error, MemoryError):
-        return Problem("failed", name, f"{what} wanted more memory than objects.memory_bytes allows")
+        return Problem("failed", name, f"{what} wanted more memory than objects.max_memory_bytes allows")
     return Problem("failed", name, f"{what} raised {name}; {SEE_LOG}")
 
 

@@ -179,7 +179,7 @@ class Group(Protocol):
 
         Each waiter comes back exactly once, through Door.applied, Door.refused or
         Door.lost.  Works on any node: followers forward to the leader.  While no leader
-        is known commands wait, up to `limits.hold_ms`, then are refused.
+        is known commands wait, up to `limits.leader_wait_timeout_ms`, then are refused.
 
         With a `generation` they are for this node's leadership of that generation alone: what of
         them is not under way when it is over is refused.  So none is applied any more once a

@@ -55,9 +55,9 @@ class ClusterSettings:
     """As in `NodeConfig`."""
     spares: int = 0
     """Nodes more, which belong to no cluster until they are added to one."""
-    limits: LimitsConfig = field(default_factory=lambda: LimitsConfig(max_tail_bytes=1 << 11))
+    limits: LimitsConfig = field(default_factory=lambda: LimitsConfig(max_log_cache_bytes=1 << 11))
     storage: StorageConfig = field(
-        default_factory=lambda: StorageConfig(segment_bytes=1 << 14, snapshot_log_bytes=1 << 16)
+        default_factory=lambda: StorageConfig(segment_bytes=1 << 14, snapshot_threshold_bytes=1 << 16)
     )
 
 

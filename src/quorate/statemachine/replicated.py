@@ -131,11 +131,11 @@ class Replicated(Generic[M]):
             protocol,
             join or None,
             TimingConfig(election_timeout_ms, heartbeat_interval_ms=election_timeout_ms * 4 // 15),
-            LimitsConfig(hold_ms=int(PATIENCE_S * 1000)),
+            LimitsConfig(leader_wait_timeout_ms=int(PATIENCE_S * 1000)),
             StorageConfig(min(MAX_SEGMENT_BYTES, snapshot_log_bytes // 4), snapshot_log_bytes),
             services=(),
             tls=TlsConfig(cert, key, ca=authority) if cert is not None and key is not None else None,
-            secret=Path(secret).absolute() if secret is not None else None,
+            secret_file=Path(secret).absolute() if secret is not None else None,
             insecure=LISTENERS if insecure else (),
         )
         self.leadership = _NOBODY

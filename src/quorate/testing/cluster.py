@@ -148,7 +148,7 @@ class Cluster:
                     "data": str(folder / f"node-{node}"),
                     "members": {str(member): f"{HOST}:{port}" for member, port in enumerate(relays)},
                     "listen": {listener: f"{HOST}:{port}" for listener, port in listeners},
-                    "storage": {"segment_bytes": 1 << 20, "snapshot_log_bytes": 16 << 20},
+                    "storage": {"segment_bytes": 1 << 20, "snapshot_threshold_bytes": 16 << 20},
                 }
             )
 

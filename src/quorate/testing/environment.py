@@ -12,7 +12,7 @@ def client_environment(address: str) -> dict[str, str]:
         "QUORATE_CERT": "",
         "QUORATE_KEY": "",
         # Without this variable, `quorate.Objects()` would use localhost:8000, which may be a real cluster too.
-        "QUORATE_OBJECTS": invalid_address("this test's server has no objects; pass an address to Objects()"),
+        "QUORATE_OBJECTS_URL": invalid_address("this test's server has no objects; pass an address to Objects()"),
     }
 
 

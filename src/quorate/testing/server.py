@@ -204,7 +204,7 @@ class Server:
         listen = ListenConfig(NO_ADDRESS, NO_ADDRESS, self._zookeeper, self._etcd)
         storage = StorageConfig()
         if self._folder is None:
-            storage = StorageConfig(segment_bytes=1 << 20, snapshot_log_bytes=16 << 20)
+            storage = StorageConfig(segment_bytes=1 << 20, snapshot_threshold_bytes=16 << 20)
         return NodeConfig("quorate", 0, self._folder or Path(), {0: _NOBODY}, listen, storage=storage)
 
     async def _expire(self) -> None:

@@ -24,7 +24,7 @@ IN_DOUBT = {EtcdError.TIMEOUT_LEADER_FAILED.message, EtcdError.TIMEOUT_CONNECTIO
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    cluster = Cluster(tmp_path, 3, {"limits": {"hold_ms": 500}}, services=("etcd",))
+    cluster = Cluster(tmp_path, 3, {"limits": {"leader_wait_timeout_ms": 500}}, services=("etcd",))
     try:
         yield cluster.start()
     finally:

@@ -16,7 +16,7 @@ Headers of a request, all of them optional:
     quorate-token: 17                             of a client's last answer, for its session
     quorate-timeout: 2.5                          seconds
     quorate-require-leader: true                  fail at once, instead of waiting, if this node has no leader
-    authorization: Bearer TOKEN                   where `objects.tokens` is set
+    authorization: Bearer TOKEN                   where `objects.token_file` is set
 
 An answer has `quorate-token`, and `quorate-consistency` with the level that it had and how old it may be, in seconds.
 The `etag` of an object is its revision.
