@@ -145,7 +145,7 @@ def test_the_report_holds_everything_and_loads_nothing(found: Found, tmp_path: P
 
 def test_figures_as_json(found: Found) -> None:
     document = json.loads(as_json(CHOICE, found, []))
-    assert document["choice"]["seed"] == 0
+    assert document["options"]["seed"] == 0
     assert set(document["simulated"]["commits"]["rack"]) == {"raft", "flexible"}
     assert document["real"] == []
 

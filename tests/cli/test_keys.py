@@ -112,7 +112,7 @@ def test_history(server: Server) -> None:
     with running(server.address, "watch", "--revision", str(first), "--json") as watch:
         assert watch.stdout is not None
         changes = [json.loads(watch.stdout.readline()) for _ in range(2)]
-    assert [(change["change"], change["value"]) for change in changes] == [("put", "old"), ("put", "new")]
+    assert [(change["type"], change["value"]) for change in changes] == [("put", "old"), ("put", "new")]
 
 
 def test_a_watch_goes_on_when_the_cluster_comes_back() -> None:

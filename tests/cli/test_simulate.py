@@ -152,14 +152,14 @@ def test_a_campaign_says_the_same_whatever_the_number_of_processes(simulate: Fak
         result = simulate("--seeds", "8", "--seed", "40", "--jobs", jobs, "--faults", "none", "--json")
         assert result.exit_code == 0
         data: dict[str, object] = json.loads(result.stdout)
-        assert cast(float, data.pop("real_s")) > 0
+        assert cast(float, data.pop("elapsed_s")) > 0
         return data
 
     one = campaign("1")
     assert one == campaign("2")
     assert list(cast("dict[str, str]", one["digests"])) == [str(seed) for seed in range(40, 48)]
     assert one["runs"] == 8
-    assert one["failures"] == one["missing"] == []
+    assert one["failures"] == one["missing_coverage"] == []
     assert cast("dict[str, int]", one["coverage"])["operations"] == 800
 
 
@@ -178,7 +178,7 @@ def test_a_file_that_cannot_be_written_is_an_error(simulate: Fake) -> None:
     assert "Error: cannot write taken: Is a directory\n" in result.stderr
     result = simulate("--trace", "/dev/full", "--diagram", "run.html", "--faults", "none", "--json")
     assert result.exit_code == 2
-    assert json.loads(result.stdout)["unwritten"] == ["cannot write /dev/full: No space left on device"]
+    assert json.loads(result.stdout)["write_errors"] == ["cannot write /dev/full: No space left on device"]
     assert result.stderr.endswith("Error: cannot write /dev/full: No space left on device\n")
     assert Path("run.html").exists()
 
@@ -292,9 +292,9 @@ def test_a_failure_as_json(simulate: Fake) -> None:
     result = simulate("--seed", "5", "--json", run=run_poisoned)
     assert result.exit_code == 1
     (failure,) = json.loads(result.stdout)["failures"]
-    assert (failure["seed"], failure["check"], failure["text"]) == (5, "poisoned", "somebody drank it")
-    assert failure["repeat"] == "quorate simulate --seed 5"
-    assert failure["repeat_smallest"] == "quorate simulate --plan quorate-failure-5.plan.json"
+    assert (failure["seed"], failure["check"], failure["message"]) == (5, "poisoned", "somebody drank it")
+    assert failure["reproduce_command"] == "quorate simulate --seed 5"
+    assert failure["reproduce_shrunk_command"] == "quorate simulate --plan quorate-failure-5.plan.json"
     assert all(Path(failure[name]).exists() for name in ("plan", "trace", "diagram"))
 
 

@@ -176,7 +176,7 @@ def test_inspect(tmp_path: Path, content: bytes) -> None:
     assert [row[:3] for row in rows] == [["zookeeper", "400", "6"], ["cluster", "30", "5"]]
     data = json.loads(snapshot("inspect", file, "--json").output)
     assert (data["cluster"], data["cluster_id"], data["size_bytes"]) == ("lab", CLUSTER_ID, len(content))
-    assert [group["position"] for group in data["groups"]] == [400, 30]
+    assert [group["index"] for group in data["groups"]] == [400, 30]
 
 
 def test_inspect_of_a_damaged_backup(tmp_path: Path, content: bytes) -> None:

@@ -35,7 +35,7 @@ def test_a_killed_process_is_noticed_at_once_and_a_silent_machine_after_an_elect
 def test_candidates_that_stand_together_far_apart_get_in_each_others_way() -> None:
     """With Paxos the higher ballot wins, and the lower ones were for nothing."""
     usual, alike = (crashes("paxos", crash, 4, "continents") for crash in (Crash.MACHINE, Crash.ALIKE))
-    assert sum(alike.lost_candidacies) > sum(usual.lost_candidacies)
+    assert sum(alike.failed_elections) > sum(usual.failed_elections)
     assert alike.worst_s < LIMIT_S
 
 
@@ -44,11 +44,11 @@ def test_split_votes_may_split_for_ever_and_that_is_a_figure() -> None:
     """Two servers that always stand together, farther apart than their timeouts: each has voted for itself."""
     figures = crashes("raft", Crash.ALIKE, 1, "continents", seed="1")
     assert figures.without_leader_s == (LIMIT_S,)
-    assert figures.lost_candidacies[0] > 10
+    assert figures.failed_elections[0] > 10
 
 
 def test_zab_agrees_on_whom_to_follow_before_anybody_stands() -> None:
-    assert sum(crashes("zab", Crash.ALIKE, 4, "continents").lost_candidacies) == 0
+    assert sum(crashes("zab", Crash.ALIKE, 4, "continents").failed_elections) == 0
 
 
 def test_the_same_seed_gives_the_same_crashes() -> None:

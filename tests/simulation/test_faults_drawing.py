@@ -23,7 +23,16 @@ from tests.simulation.faults_stage import Stage
 SETTING = Setting(nodes=3, clients=10, begin_s=0.0, end_s=60.0, protocols=frozenset({"raft"}))
 DISABLING = frozenset(
     {
-        *("crash", "power-loss", "power-loss-in-operation", "stop", "pause", "full-disk", "failing-disk", "corruption"),
+        *(
+            "crash",
+            "power-loss",
+            "power-loss-during-io",
+            "graceful-stop",
+            "pause",
+            "full-disk",
+            "failing-disk",
+            "corruption",
+        ),
         *("partition-halves", "partition-isolation", "partition-one-way", "partition-flapping"),
     }
 )
@@ -64,7 +73,7 @@ def test_what_is_meant_for_one_protocol_is_drawn_for_it_alone() -> None:
     tails = {
         name
         for name, plan in plans.items()
-        if any(each.fault == "hurry" and each.for_s > BACKLOG_S for drawn in plan for each in drawn)
+        if any(each.fault == "write-burst" and each.for_s > BACKLOG_S for drawn in plan for each in drawn)
     }
     assert tails == {"raft", "zab"}, "a log with holes has no tail that is cut off"
 
@@ -160,13 +169,15 @@ def test_heal_leaves_no_trace_of_any_fault() -> None:
     stage.elected()
     for name in FAULTS:
         target = "client-1,all" if name in ("pause", "partition-client") else "0"
-        amount = {"clock-skew": 0.02, "clock-jump": 5000.0, "resets": 0.1, "partition-flapping": 0.3}.get(name, 0.3)
+        amount = {"clock-skew": 0.02, "clock-jump": 5000.0, "connection-reset": 0.1, "partition-flapping": 0.3}.get(
+            name, 0.3
+        )
         # What does not heal comes in other tests.
-        if name not in ("corruption", "lasting-slow-disk"):
+        if name not in ("corruption", "persistent-slow-disk"):
             stage.begin(name, target, amount)
     stage.pass_time(1.0)
     touched = set(stage.world.coverage)
-    assert {"crash", "power-loss", "pause", "delay", "loss", "full-disk", "failing-disk", "slow-disk"} <= touched
+    assert {"crash", "power-loss", "pause", "delay", "packet-loss", "full-disk", "failing-disk", "slow-disk"} <= touched
     stage.world.heal()
     stage.pass_time(0.0)
     network = stage.simulation.network

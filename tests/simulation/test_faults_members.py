@@ -71,10 +71,10 @@ def test_a_removal_that_is_not_forced_leaves_a_failure_to_be_borne() -> None:
 @pytest.mark.parametrize("target", ["leader", "follower"])
 def test_somebody_goes_amid_a_change(target: str) -> None:
     stage = _stage()
-    stage.begin("crash-amid-change", target, 0.0, for_s=8.0)
+    stage.begin("crash-during-reconfig", target, 0.0, for_s=8.0)
     stage.begin("replace-member", "0", for_s=8.0)
     stage.pass_time(8.5)
-    assert stage.count("crash-amid-change") >= 1
+    assert stage.count("crash-during-reconfig") >= 1
     assert not stage.observer.on_configuration
     _settle(stage)
 
@@ -83,7 +83,7 @@ def test_somebody_goes_amid_a_change(target: str) -> None:
 def test_a_voter_sleeps_until_a_later_one_is_refilled() -> None:
     stage = _stage()
     sleeper = stage.follower()
-    stage.begin("crash-amid-change", str(sleeper), for_s=30.0)
+    stage.begin("crash-during-reconfig", str(sleeper), for_s=30.0)
     stage.begin("add-member", "", 1.0, for_s=6.0)
     stage.begin("add-member", "", 1.0, for_s=6.0)
     stage.wait_for(lambda: len(_voters(stage)) == 5)
@@ -91,7 +91,7 @@ def test_a_voter_sleeps_until_a_later_one_is_refilled() -> None:
     stage.wait_for(lambda: (newest := stage.world.operator.newest()) is not None and not newest.under_way())
     assert not stage.cluster.is_up(sleeper)
     stage.begin("wipe", "3", for_s=0.05)
-    stage.wait_for(lambda: stage.count("crash-amid-change") == 1)
+    stage.wait_for(lambda: stage.count("crash-during-reconfig") == 1)
     assert stage.cluster.is_up(sleeper) and not stage.observer.on_configuration
     stage.pass_time(14.0)
     _settle(stage)
@@ -100,7 +100,7 @@ def test_a_voter_sleeps_until_a_later_one_is_refilled() -> None:
 
 def test_leaderships_are_handed_over() -> None:
     stage = _stage()
-    stage.begin("transfer", "all", 0.3, for_s=5.0)
+    stage.begin("leader-transfer", "all", 0.3, for_s=5.0)
     stage.pass_time(6.0)
     assert stage.count("transfers done") > 3
     _settle(stage)

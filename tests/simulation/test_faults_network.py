@@ -40,7 +40,7 @@ def test_overlapping_delays_end_one_by_one() -> None:
 
 def test_lost_packets_come_after_a_retransmission() -> None:
     stage = Stage()
-    stage.begin("loss", "all", 0.2, for_s=1.0)
+    stage.begin("packet-loss", "all", 0.2, for_s=1.0)
     late = [delay_s for delay_s in _delays_s(stage, host_of(0), client_host(1)) if delay_s > RETRANSMISSION_S]
     assert 30 < len(late) < 100
     stage.pass_time(1.01)
@@ -50,11 +50,11 @@ def test_lost_packets_come_after_a_retransmission() -> None:
 def test_resets_break_connections_and_peers_connect_again() -> None:
     stage = Stage()
     stage.elected()
-    stage.begin("resets", "all", 0.1, for_s=2.0)
+    stage.begin("connection-reset", "all", 0.1, for_s=2.0)
     stage.pass_time(2.01)
     resets = stage.simulation.network.connections_reset
     assert resets > 5
-    assert 0 < stage.count("resets") <= resets
+    assert 0 < stage.count("connection-reset") <= resets
     stage.pass_time(5)
     assert stage.simulation.network.connections_reset == resets
     assert stage.cluster.leader() is not None

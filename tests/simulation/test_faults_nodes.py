@@ -72,10 +72,10 @@ def test_power_is_lost_in_the_middle_of_an_operation() -> None:
     stage = Stage()
     stage.write_from(0)
     stage.pass_time(1)
-    stage.begin("power-loss-in-operation", "0", 5.0, for_s=2.0)
+    stage.begin("power-loss-during-io", "0", 5.0, for_s=2.0)
     assert stage.cluster.is_up(0)
     stage.wait_for(lambda: not stage.cluster.is_up(0), within_s=1)
-    assert stage.count("power-loss-in-operation") == stage.count("crashes") == stage.count("power losses") == 1
+    assert stage.count("power-loss-during-io") == stage.count("crashes") == stage.count("power losses") == 1
     stage.wait_for(lambda: stage.cluster.is_up(0), within_s=2)
     stage.pass_time(2)
     assert stage.cluster.disks[0].ops_until_death is None
@@ -85,10 +85,10 @@ def test_power_is_lost_in_the_middle_of_an_operation() -> None:
 def test_power_that_was_not_lost_in_time_is_not_lost_later() -> None:
     stage = Stage()
     stage.elected()
-    stage.begin("power-loss-in-operation", "0", 1e9, for_s=1.0)
+    stage.begin("power-loss-during-io", "0", 1e9, for_s=1.0)
     stage.pass_time(1.01)
     assert stage.cluster.disks[0].ops_until_death is None
-    assert stage.count("power-loss-in-operation") == 0
+    assert stage.count("power-loss-during-io") == 0
 
 
 def test_a_node_stops_in_order() -> None:
@@ -96,7 +96,7 @@ def test_a_node_stops_in_order() -> None:
     stage.write_from(0)
     stage.pass_time(2)
     follower = stage.follower()
-    stage.begin("stop", str(follower), for_s=3.0)
+    stage.begin("graceful-stop", str(follower), for_s=3.0)
     stage.wait_for(lambda: not stage.cluster.is_up(follower), within_s=2)
     # An orderly stop leaves nothing to a later loss of power.
     assert stage.cluster.disks[follower].unsynced_changes() == 0
@@ -334,7 +334,7 @@ def test_a_coup_brings_down_one_leader_after_the_other_but_never_a_majority(node
     stage.elected()
     stage.write_from(0)
     before = stage.observer.coverage()["elections"]
-    stage.begin("coup", amount=0.05, for_s=6.0)
+    stage.begin("leader-churn", amount=0.05, for_s=6.0)
     network = stage.simulation.network
     fewest = nodes
     for _ in range(600):
@@ -348,7 +348,7 @@ def test_a_coup_brings_down_one_leader_after_the_other_but_never_a_majority(node
         fewest = min(fewest, len(working))
     assert fewest == nodes // 2 + 1
     assert stage.observer.coverage()["elections"] >= before + 5
-    assert stage.count("coup") >= 5
+    assert stage.count("leader-churn") >= 5
     stage.pass_time(3)
     assert stage.world.up() == list(range(nodes))
     assert not any(quality.cuts for quality in network.qualities.values())

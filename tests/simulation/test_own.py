@@ -239,7 +239,7 @@ def test_a_lock_of_ones_own_on_zookeeper(simulate: Simulate) -> None:
         own_code.count_under(own_code.acquire),
         finish=own_code.read_zookeeper,
         check=counts_each_increment_once,
-        faults=["crash", "delay", "resets", "partition-isolation"],
+        faults=["crash", "delay", "connection-reset", "partition-isolation"],
         seeds=1,
         duration_s=6,
         clients=3,

@@ -9,7 +9,7 @@ import pytest
 
 from quorate.simulation.faults import FAULTS
 from quorate.simulation.faults.limits import AMOUNTS, problem_of_injection
-from quorate.simulation.plan import Injection, Plan, problem_of, read_plan, write_plan
+from quorate.simulation.plan import RENAMED_FAULTS, Injection, Plan, problem_of, read_plan, write_plan
 from quorate.simulation.run import Options, draw_plan
 
 GOOD: dict[str, object] = {"seed": 3, "clients": 5, "injections": [{"fault": "crash", "at_s": 2, "for_s": 1}]}
@@ -105,7 +105,10 @@ def test_bytes_are_no_plan(tmp_path: Path) -> None:
     [
         (Injection("flood", 1.0, 1.0, "0"), "there is no fault 'flood'; known are: delay, "),
         (Injection("crash", 1.0, 1.0), "crash needs a target"),
-        (Injection("resets", 1.0, 1.0, "all", 0.0), "the amount of resets is 0.0; it must be from 0.001 to 1000"),
+        (
+            Injection("connection-reset", 1.0, 1.0, "all", 0.0),
+            "the amount of connection-reset is 0.0; it must be from 0.001 to 1000",
+        ),
         (Injection("message-loss", 1.0, 1.0, "all", 5.0), "the amount of message-loss is 5.0; it must be from 0 to 1"),
         (Injection("clock-jump", 1.0, 1.0, "0", 1e300), "the amount of clock-jump is 1e+300"),
     ],
@@ -123,3 +126,14 @@ def test_whatever_is_drawn_is_a_plan_also_from_a_file(tmp_path: Path) -> None:
             assert not list(filter(None, map(problem_of_injection, plan.injections)))
     write_plan(plan, tmp_path / "plan.json")
     assert read_plan(tmp_path / "plan.json") == plan
+
+
+@pytest.mark.parametrize(("old", "new"), RENAMED_FAULTS.items())
+def test_plan_with_a_former_fault_name_loads(tmp_path: Path, old: str, new: str) -> None:
+    def plan_with(name: str) -> Plan:
+        return Plan(seed=1, faults=(name, "crash"), injections=(Injection(name, 1.0, 2.0, "all"),))
+
+    write_plan(plan_with(old), tmp_path / "plan.json")
+
+    assert read_plan(tmp_path / "plan.json") == plan_with(new)
+    assert new in FAULTS and old not in FAULTS

@@ -28,7 +28,7 @@ from quorate.simulation.report import (
 from quorate.simulation.trace import Trace
 from tests.simulation.fake_runs import CULPRIT, run_found_in_the_end, run_poisoned, run_raising, run_well
 
-ALL = ("crash", "delay", "loss")
+ALL = ("crash", "delay", "packet-loss")
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ ALL = ("crash", "delay", "loss")
     [
         (Plan(seed=7, faults=ALL), "quorate simulate --seed 7"),
         (Plan(seed=-1), "quorate simulate --seed -1 --faults none"),
-        (Plan(seed=0, faults=("crash", "loss")), "quorate simulate --seed 0 --faults crash,loss"),
+        (Plan(seed=0, faults=("crash", "packet-loss")), "quorate simulate --seed 0 --faults crash,packet-loss"),
         (
             Plan(seed=1, protocol="zab", nodes=5, clients=3, operations_per_s=2.5, duration_s=20.0, faults=ALL),
             "quorate simulate --seed 1 --protocol zab --nodes 5 --clients 3 --rate 2.5 --duration 20",
@@ -84,11 +84,11 @@ def test_a_table_of_failures_shows_the_line_that_says_most() -> None:
 def test_totals_count_and_name_what_was_never_exercised() -> None:
     totals = Totals()
     for seed in range(2):
-        coverage = {"crashes": seed, "gets": 7, "loss": 3 * seed}
+        coverage = {"crashes": seed, "gets": 7, "packet-loss": 3 * seed}
         totals.add(Summary(Plan(seed=seed, faults=ALL), coverage=coverage, simulated_s=60.0, digest="d"))
     assert coverage_rows(totals, ["crashes", "gets"]) == [["gets", "14", "2"], ["crashes", "1", "1"]]
-    assert coverage_rows(totals, totals.faults) == [["loss", "3", "1"], ["crash", "0", "0"], ["delay", "0", "0"]]
-    assert as_data(totals, 4.0)["coverage"] == {"crash": 0, "crashes": 1, "delay": 0, "gets": 14, "loss": 3}
+    assert coverage_rows(totals, totals.faults) == [["packet-loss", "3", "1"], ["crash", "0", "0"], ["delay", "0", "0"]]
+    assert as_data(totals, 4.0)["coverage"] == {"crash": 0, "crashes": 1, "delay": 0, "gets": 14, "packet-loss": 3}
     assert render_totals(totals, 4.0).startswith("2 runs, 120 simulated s in 4.0 s (30.0 per s), digest ")
     assert render_totals(totals, 4.0).endswith(": no violation")
     totals.add(Summary(Plan(seed=2), check="liveness"))

@@ -121,7 +121,7 @@ def _duels(choice: Choice, found: Found) -> Figure:
             ) * 0.15  # beside each other, where they would hide each other
             for kind, marker in ((Crash.MACHINE, "."), (Crash.ALIKE, "x")):
                 crash = by_kind[kind.value][variant]
-                lost = [count + shift for count in crash.lost_candidacies]
+                lost = [count + shift for count in crash.failed_elections]
                 axes.plot(lost, crash.without_leader_s, marker, color=f"C{number}", alpha=0.6)
         axes.set_title(PROFILES[profile].title, fontsize="medium")
         axes.set(yscale="log", xlabel="lost candidacies")

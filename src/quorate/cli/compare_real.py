@@ -69,10 +69,10 @@ class RealFigures:
     writes_per_s: float
     """The median of the rounds."""
     writes_ratios: tuple[float, ...]
-    lone_write: Times
-    lone_ratios: tuple[float, ...]
+    sequential_write: Times
+    sequential_write_ratios: tuple[float, ...]
     """Of the p50."""
-    lone_read: Times
+    sequential_read: Times
     without_leader_s: tuple[float, ...]
     """Ascending."""
 
@@ -143,11 +143,11 @@ def _figures(
         reference=reference,
         writes_per_s=statistics.median(one.writes_per_s for one in rounds),
         writes_ratios=tuple(one.writes_per_s / other.writes_per_s for one, other in pairs),
-        lone_write=times_of([took_s for one in rounds for took_s in one.lone_write_s]),
-        lone_ratios=tuple(
+        sequential_write=times_of([took_s for one in rounds for took_s in one.lone_write_s]),
+        sequential_write_ratios=tuple(
             statistics.median(one.lone_write_s) / statistics.median(other.lone_write_s) for one, other in pairs
         ),
-        lone_read=times_of([took_s for one in rounds for took_s in one.lone_read_s]),
+        sequential_read=times_of([took_s for one in rounds for took_s in one.lone_read_s]),
         without_leader_s=tuple(sorted(kills)),
     )
 

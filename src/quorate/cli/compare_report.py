@@ -29,7 +29,7 @@ p { max-width: 60em }
 
 
 def as_json(choice: Choice, found: Found, real: Sequence[RealFigures]) -> bytes:
-    document: dict[str, Any] = {"choice": choice, "simulated": found, "real": list(real)}
+    document: dict[str, Any] = {"options": choice, "simulated": found, "real": list(real)}
     return msgspec.json.format(msgspec.json.encode(document), indent=1) + b"\n"
 
 

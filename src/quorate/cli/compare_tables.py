@@ -203,10 +203,10 @@ def _duels(crashes: CrashTable, title: Callable[[str], str]) -> Section:
                 (
                     PROFILES[profile].title,
                     title(variant),
-                    f"{mean(usual.lost_candidacies):.1f}",
-                    str(max(usual.lost_candidacies)),
-                    f"{mean(figures.lost_candidacies):.1f}",
-                    str(max(figures.lost_candidacies)),
+                    f"{mean(usual.failed_elections):.1f}",
+                    str(max(usual.failed_elections)),
+                    f"{mean(figures.failed_elections):.1f}",
+                    str(max(figures.failed_elections)),
                     _seconds(figures.median_s),
                     _seconds(figures.worst_s),
                     _spent(figures),
@@ -279,10 +279,10 @@ def _load(real: Sequence[RealFigures]) -> Section:
             figures.protocol,
             f"{figures.writes_per_s:,.0f}",
             figures.spread(figures.writes_ratios),
-            _ms(figures.lone_write.p50_ms),
-            _ms(figures.lone_write.p99_ms),
-            figures.spread(figures.lone_ratios),
-            _ms(figures.lone_read.p50_ms),
+            _ms(figures.sequential_write.p50_ms),
+            _ms(figures.sequential_write.p99_ms),
+            figures.spread(figures.sequential_write_ratios),
+            _ms(figures.sequential_read.p50_ms),
         )
         for figures in real
     ]

@@ -21,8 +21,8 @@ Examples:
   quorate elect scheduler -- ./scheduler                 on each machine; one of them runs it
   quorate elect scheduler --repeat -- ./scheduler        the same for ever, as a service
 
-The command finds the election's name in QUORATE_ELECTION, and in QUORATE_FENCING_TOKEN the number of its term, which grows
-from leader to leader.  The error output says who leads.
+The command finds the election's name in QUORATE_ELECTION, and in QUORATE_FENCING_TOKEN the number of its term, which
+grows from leader to leader.  The error output says who leads.
 
 {PROMISE}
 {EXIT_CODES}"""

@@ -21,8 +21,8 @@ Examples:
   quorate lock backup --timeout 0 -- ./backup.sh       only if nobody else runs it now
   quorate lock migration -- sh -c './migrate --fence "$QUORATE_FENCING_TOKEN"'
 
-The command finds the lock's name in QUORATE_LOCK, and in QUORATE_FENCING_TOKEN a number that grows from holder to holder:
-whoever stores what it writes can refuse a lower one than it has seen.
+The command finds the lock's name in QUORATE_LOCK, and in QUORATE_FENCING_TOKEN a number that grows from holder to
+holder: whoever stores what it writes can refuse a lower one than it has seen.
 
 {PROMISE}
 {EXIT_CODES}"""

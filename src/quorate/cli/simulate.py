@@ -150,7 +150,7 @@ class FiniteRange(click.FloatRange):
 
 
 @click.command(epilog=EPILOG)
-@click.option("--seed", type=int, metavar="N", default=0, show_default=True, metavar="N", help="The first seed.")
+@click.option("--seed", type=int, metavar="N", default=0, show_default=True, help="The first seed.")
 @click.option("--seeds", type=click.IntRange(1), default=1, show_default=True, metavar="N", help="How many seeds.")
 @click.option(
     "--protocol",
@@ -438,9 +438,9 @@ class Console:
         if self.request.as_json:
             data = report.as_data(self.totals, real_s) | {
                 "interrupted": interrupted,
-                "missing": missing,
+                "missing_coverage": missing,
                 "failures": self.failures,
-                "unwritten": self.unwritten,
+                "write_errors": self.unwritten,
             }
             click.echo(json.dumps(data, indent=2))
         if interrupted:
@@ -555,10 +555,10 @@ class Console:
             if not is_copy:
                 self._say_shrunk(failed, progress)
                 self._write_plan(progress.smallest.plan, files.plan)
-        told |= {"tries": progress.tries, "smallest": report.describe_size(progress.smallest.plan)}
+        told |= {"shrink_runs": progress.tries, "shrunk_size": report.describe_size(progress.smallest.plan)}
         self._draw(progress.smallest, files)
         told |= {name: str(file) for name, file in files.named() if file.exists()}
-        told["repeat_smallest"] = report.command_of_file(files.plan)
+        told["reproduce_shrunk_command"] = report.command_of_file(files.plan)
 
     def _shrink(self, progress: Progress) -> None:
         def text() -> str:
@@ -590,7 +590,8 @@ class Console:
             self._say(
                 "WARNING: the recorded run was not the same as the run before it "
                 f"({recorded.summary.check or 'no violation'}, digest {recorded.summary.digest[:16]} "
-                f"instead of {smallest.digest[:16]}). The simulation is not deterministic; --check-determinism finds out more."
+                f"instead of {smallest.digest[:16]}). The simulation is not deterministic; "
+                "--check-determinism finds out more."
             )
         if recorded.diagram:
             self._say(f"\nThe last relevant events:\n\n{recorded.diagram}\n")

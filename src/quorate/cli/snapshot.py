@@ -177,8 +177,8 @@ def as_data(info: BackupInfo) -> dict[str, object]:
             {
                 "group": group.group,
                 "service": group.service,
-                "position": group.position,
-                "generation": group.generation,
+                "index": group.position,
+                "term": group.generation,
                 "size_bytes": group.size_bytes,
             }
             for group in info.groups

@@ -35,7 +35,7 @@ ends with exit code 1: read the keys again (quorate ls), then watch again.
 @click.argument("prefix", default="")
 @click.option("--revision", type=click.IntRange(1), metavar="N", help="Begin with the changes of this revision.")
 @click.option(
-    "--json", "json_", is_flag=True, help='Print an object a line: change ("put" or "delete"), key, value, revision.'
+    "--json", "json_", is_flag=True, help='Print an object a line: type ("put" or "delete"), key, value, revision.'
 )
 @cluster_options
 def watch(cluster: Cluster, prefix: str, revision: int | None, json_: bool) -> None:
@@ -60,8 +60,8 @@ def _text_line(change: Change) -> str:
 
 def _json_line(change: Change) -> str:
     if change.entry is not None:
-        return dump({"change": "put", **as_json(change.entry)})
-    return dump({"change": "delete", **text_or_base64("key", key_of(change.key)), "revision": change.revision})
+        return dump({"type": "put", **as_json(change.entry)})
+    return dump({"type": "delete", **text_or_base64("key", key_of(change.key)), "revision": change.revision})
 
 
 def _while_read() -> Interruptible:

@@ -36,7 +36,7 @@ class CrashFigures:
     kind: str
     without_leader_s: tuple[float, ...]
     """From each crash to when the next leader could take writes; LIMIT_S where that took longer."""
-    lost_candidacies: tuple[int, ...]
+    failed_elections: tuple[int, ...]
     """Terms, ballots or epochs that some node stood in, and that nobody came to lead."""
     election_messages: tuple[int, ...]
     """All that was said to find the next leader."""

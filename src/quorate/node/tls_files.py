@@ -64,8 +64,8 @@ def read_secret(config: NodeConfig) -> bytes | None:
     refuse_readable("secret_file", path)
     if len(secret) < LEAST_SECRET_BYTES:
         raise OSError(
-            f"secret_file: {path} has {len(secret)} characters, and needs at least {LEAST_SECRET_BYTES} that nobody can "
-            f"guess: openssl rand -hex 32 > {path}"
+            f"secret_file: {path} has {len(secret)} characters, and needs at least {LEAST_SECRET_BYTES} that nobody "
+            f"can guess: openssl rand -hex 32 > {path}"
         )
     return secret
 

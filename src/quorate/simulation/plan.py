@@ -9,9 +9,10 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import MappingProxyType
 
 import msgspec
 
@@ -25,6 +26,23 @@ MOST_CLIENTS = 250
 MOST_OPERATIONS_PER_S = 100_000.0
 MOST_DURATION_S = 1_000_000.0
 TARGET = re.compile(r"all|leader|follower|majority|(?P<node>[0-9]{1,3})|client-(?P<client>[0-9]{1,3})")
+
+RENAMED_FAULTS: Mapping[str, str] = MappingProxyType(
+    {
+        "loss": "packet-loss",
+        "resets": "connection-reset",
+        "power-loss-in-operation": "power-loss-during-io",
+        "power-loss-amid-names": "power-loss-after-dir-change",
+        "stop": "graceful-stop",
+        "coup": "leader-churn",
+        "transfer": "leader-transfer",
+        "crash-amid-change": "crash-during-reconfig",
+        "crash-amid-read": "crash-during-read",
+        "hurry": "write-burst",
+        "lasting-slow-disk": "persistent-slow-disk",
+    }
+)
+"""Maps each former fault name to its current name, so that older plan files still load."""
 
 
 class Injection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -148,6 +166,14 @@ def write_plan(plan: Plan, path: Path) -> None:
 def read_plan(path: Path) -> Plan:
     """Raises OSError, ValueError where it has not the form of a plan; `problem_of` says more."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Plan, strict=True)
+        plan = msgspec.json.decode(path.read_bytes(), type=Plan, strict=True)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise ValueError(f"{path} is not a plan of the simulator: {error}") from error
+    return msgspec.structs.replace(
+        plan,
+        faults=tuple(RENAMED_FAULTS.get(name, name) for name in plan.faults),
+        injections=tuple(
+            msgspec.structs.replace(injection, fault=RENAMED_FAULTS.get(injection.fault, injection.fault))
+            for injection in plan.injections
+        ),
+    )

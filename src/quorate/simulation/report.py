@@ -229,7 +229,7 @@ def as_data(totals: Totals, real_s: float) -> dict[str, object]:
     return {
         "runs": totals.runs,
         "simulated_s": round(totals.simulated_s, 3),
-        "real_s": round(real_s, 3),
+        "elapsed_s": round(real_s, 3),
         "digest": totals.digest(),
         "digests": {str(seed): digest for seed, digest in sorted(totals.digests.items())},
         "coverage": {name: totals.coverage[name] for name in sorted({**totals.coverage, **totals.faults})},
@@ -240,7 +240,7 @@ def failure_as_data(summary: Summary, command: str) -> dict[str, object]:
     return {
         "seed": summary.plan.seed,
         "check": summary.check,
-        "text": summary.text,
+        "message": summary.text,
         "violated_at_s": summary.violated_at_s,
-        "repeat": command,
+        "reproduce_command": command,
     }

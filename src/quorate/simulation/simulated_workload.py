@@ -19,7 +19,7 @@ from quorate.simulation.plan import Plan
 from quorate.simulation.scheduler import Simulation
 from quorate.simulation.violation import Violation
 
-HURRY: Final = "hurry"
+HURRY: Final = "write-burst"
 """The fault that is the clients' own doing."""
 
 

@@ -86,6 +86,6 @@ class CampaignService(ServiceUnderTest, Protocol):
     """A service of which there are campaigns."""
 
     clients_hurry: bool
-    """The fault `hurry` makes some of them write without waiting for answers."""
+    """The fault `write-burst` makes some of them write without waiting for answers."""
     required_coverage: tuple[str, ...]
     """What the clients of a campaign with all faults must have done and seen."""

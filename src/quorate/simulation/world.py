@@ -26,7 +26,7 @@ from quorate.simulation.conditions import Conditions, End
 from quorate.simulation.mailbox import MailboxFaults
 from quorate.simulation.observation import Observer
 from quorate.simulation.operator import Operator, members_of
-from quorate.simulation.plan import Injection
+from quorate.simulation.plan import RENAMED_FAULTS, Injection
 from quorate.simulation.scheduler import Simulation
 from quorate.simulation.trace import FAULTS as FAULTS_PLACE
 from quorate.simulation.violation import Violation
@@ -146,7 +146,9 @@ class World:
 
     def random_of(self, injection: Injection) -> Random:
         """What a fault draws from while it acts.  It is the same whatever else is in the plan."""
-        return Random(f"{self.simulation.seed}/{injection.fault}/{injection.at_s!r}/{injection.target}")
+        # A renamed fault is seeded with its former name, so that recorded seeds and plans reproduce the same runs.
+        name = next((old for old, new in RENAMED_FAULTS.items() if new == injection.fault), injection.fault)
+        return Random(f"{self.simulation.seed}/{name}/{injection.at_s!r}/{injection.target}")
 
     # --- whom it is meant for ----------------------------------------------------------------
 

@@ -60,11 +60,11 @@ _ALL: tuple[Fault, ...] = (
 FAULTS: Mapping[str, Fault] = MappingProxyType({fault.name: fault for fault in _ALL})
 
 CHANGES_OF_MEMBERS = frozenset(
-    {"add-member", "remove-member", "replace-member", "wipe", "corruption", "crash-amid-change"}
+    {"add-member", "remove-member", "replace-member", "wipe", "corruption", "crash-during-reconfig"}
 )
 """Those that ask for other members, or after which a node can only come back as another one."""
 
-ACCIDENTAL = frozenset({"crash-amid-read", "hurry"})
+ACCIDENTAL = frozenset({"crash-during-read", "write-burst"})
 """Those that are drawn in `accidents` alone: by themselves they do little."""
 
 __all__ = ["ACCIDENTAL", "CHANGES_OF_MEMBERS", "FAULTS", "Fault", "Setting"]

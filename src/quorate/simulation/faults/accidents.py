@@ -27,7 +27,7 @@ def _barriers_outlive_their_askers(random: Random, bout: Setting) -> list[Inject
     return [
         Injection("crash", bout.begin_s, length_s, away),
         Injection("delay", bout.begin_s, length_s, "all", random.uniform(5.0, 30.0)),
-        Injection("crash-amid-read", bout.begin_s + 0.5, length_s - 0.5, asker, random.choice([0.0, 0.01, 0.05])),
+        Injection("crash-during-read", bout.begin_s + 0.5, length_s - 0.5, asker, random.choice([0.0, 0.01, 0.05])),
     ]
 
 
@@ -35,7 +35,7 @@ def _answers_outlive_leaderships(random: Random, bout: Setting) -> list[Injectio
     """Leaderships go to and fro, so that who leads again hears what was said to it long ago."""
     length_s = bout.end_s - bout.begin_s
     return [
-        Injection("transfer", bout.begin_s, length_s, "all", random.uniform(0.05, 0.2)),
+        Injection("leader-transfer", bout.begin_s, length_s, "all", random.uniform(0.05, 0.2)),
         Injection("delay", bout.begin_s, length_s, "all", random.uniform(2.0, 10.0)),
         # The longest delay is drawn for each.
         *(Injection("duplication", bout.begin_s + at_s, length_s - at_s, "all", 0.3) for at_s in (0.0, 0.01, 0.02)),
@@ -47,7 +47,7 @@ def _long_tail_of_a_leader_cut_off(random: Random, bout: Setting) -> list[Inject
     cut_at_s = bout.begin_s + 0.15
     taken_at_s = [cut_at_s + random.uniform(1.0, 1.8) for _ in range(3)]
     return [
-        Injection("hurry", bout.begin_s, 0.6, "all"),
+        Injection("write-burst", bout.begin_s, 0.6, "all"),
         Injection("partition-isolation", cut_at_s, random.uniform(2.8, 3.2), "leader"),
         *(Injection("snapshot", at_s, 0.0, "all") for at_s in taken_at_s),
         # What was said to it meanwhile would cut the tail off as soon as it is heard.
@@ -81,9 +81,9 @@ def _stopped_with_a_backlog(random: Random, bout: Setting) -> list[Injection]:
     for turn, node in enumerate(_shuffled_nodes(random, bout)[:STOPPED_NODES]):
         at_s = bout.begin_s + turn * turn_s
         injections += [
-            Injection("hurry", at_s, BACKLOG_S, "all"),
+            Injection("write-burst", at_s, BACKLOG_S, "all"),
             Injection("pause", at_s, BACKLOG_S, node),
-            Injection("stop", at_s + BACKLOG_S + random.uniform(0.0, 0.004), 0.3, node),
+            Injection("graceful-stop", at_s + BACKLOG_S + random.uniform(0.0, 0.004), 0.3, node),
         ]
     return injections
 
@@ -92,14 +92,16 @@ def _replaced(bout: Setting, longest_s: float) -> list[Injection]:
     length_s = bout.end_s - bout.begin_s
     return [
         Injection("replace-member", bout.begin_s, length_s, "follower"),
-        Injection("crash-amid-change", bout.begin_s, length_s, "leader", longest_s),
+        Injection("crash-during-reconfig", bout.begin_s, length_s, "leader", longest_s),
     ]
 
 
 ACCIDENTS: tuple[FaultSequence, ...] = (
-    FaultSequence(frozenset({"crash-amid-change", "replace-member"}), (4.0, 6.0), _leader_lost_while_two_sets_decide),
     FaultSequence(
-        frozenset({"crash-amid-change", "partition-bridge", "replace-member"}),
+        frozenset({"crash-during-reconfig", "replace-member"}), (4.0, 6.0), _leader_lost_while_two_sets_decide
+    ),
+    FaultSequence(
+        frozenset({"crash-during-reconfig", "partition-bridge", "replace-member"}),
         (5.0, 7.0),
         _members_told_by_a_promise,
         "paxos",
@@ -107,14 +109,14 @@ ACCIDENTS: tuple[FaultSequence, ...] = (
     # Only logs without holes are cut off.
     *(
         FaultSequence(
-            frozenset({"crash", "hurry", "partition-isolation", "snapshot"}),
+            frozenset({"crash", "write-burst", "partition-isolation", "snapshot"}),
             (3.5, 4.0),
             _long_tail_of_a_leader_cut_off,
             protocol,
         )
         for protocol in ("raft", "zab")
     ),
-    FaultSequence(frozenset({"crash", "crash-amid-read", "delay"}), (3.0, 5.0), _barriers_outlive_their_askers),
-    FaultSequence(frozenset({"hurry", "pause", "stop"}), (3.0, 4.0), _stopped_with_a_backlog),
-    FaultSequence(frozenset({"delay", "duplication", "transfer"}), (2.0, 4.0), _answers_outlive_leaderships),
+    FaultSequence(frozenset({"crash", "crash-during-read", "delay"}), (3.0, 5.0), _barriers_outlive_their_askers),
+    FaultSequence(frozenset({"write-burst", "pause", "graceful-stop"}), (3.0, 4.0), _stopped_with_a_backlog),
+    FaultSequence(frozenset({"delay", "duplication", "leader-transfer"}), (2.0, 4.0), _answers_outlive_leaderships),
 )

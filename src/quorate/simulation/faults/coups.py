@@ -21,7 +21,7 @@ LOOK_S = 0.01
 
 
 class Coup:
-    name = "coup"
+    name = "leader-churn"
     about = "whoever is elected is soon cut off, paused or killed, and comes back when its successor falls"
     mild = None
 

@@ -52,7 +52,7 @@ class Crash:
 
 
 class CrashAmidRead:
-    name = "crash-amid-read"
+    name = "crash-during-read"
     about = "a node is killed whenever it has just asked its leader for a read barrier, and started again"
     mild = None
 
@@ -97,7 +97,7 @@ class PowerLoss:
 
 
 class PowerLossInOperation:
-    name = "power-loss-in-operation"
+    name = "power-loss-during-io"
     about = "machines lose their power in the middle of an operation on their disks"
     mild = None
 
@@ -119,7 +119,7 @@ class PowerLossInOperation:
 
 
 class Stop:
-    name = "stop"
+    name = "graceful-stop"
     about = "nodes are stopped in order (SIGTERM), and started again"
     mild = None
 

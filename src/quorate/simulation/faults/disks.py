@@ -36,7 +36,7 @@ class SlowDisk:
 class LastingSlowDisk:
     """It outlasts the run: whoever has nothing but slow disks must have a leader too, and get on, slowly."""
 
-    name = "lasting-slow-disk"
+    name = "persistent-slow-disk"
     about = "syncs take a tenth of a second up to a whole one, and go on to when all other faults are over"
     mild = None
 
@@ -85,7 +85,7 @@ class FailingDisk:
 class PowerLossAmidNames:
     """What recovery must cope with lies around changes of names: of them there are few, and many other operations."""
 
-    name = "power-loss-amid-names"
+    name = "power-loss-after-dir-change"
     about = "machines lose their power soon after a file has appeared, was renamed or is gone"
     mild = None
 

@@ -9,7 +9,7 @@ from types import MappingProxyType
 from quorate.simulation.faults import FAULTS
 from quorate.simulation.plan import Injection
 
-NO_TARGET = frozenset({"coup", "add-member", "hurry"})
+NO_TARGET = frozenset({"leader-churn", "add-member", "write-burst"})
 """They find their victims themselves."""
 SHORTEST_PAUSE_S = 0.001
 """What acts again and again without a pause would never let time pass."""
@@ -17,8 +17,8 @@ SHORTEST_PAUSE_S = 0.001
 AMOUNTS: Mapping[str, tuple[float, float]] = MappingProxyType(
     {
         "delay": (0.0, 10_000.0),
-        "loss": (0.0, 0.99),
-        "resets": (SHORTEST_PAUSE_S, 1_000.0),
+        "packet-loss": (0.0, 0.99),
+        "connection-reset": (SHORTEST_PAUSE_S, 1_000.0),
         "split-reads": (0.0, 1.0),
         "message-loss": (0.0, 1.0),
         "duplication": (0.0, 1.0),
@@ -28,19 +28,19 @@ AMOUNTS: Mapping[str, tuple[float, float]] = MappingProxyType(
         "partition-one-way": (0.0, 1.0),
         "partition-flapping": (SHORTEST_PAUSE_S, 1_000.0),
         "partition-client": (0.0, 2.0),
-        "power-loss-in-operation": (0.0, 1_000_000.0),
-        "power-loss-amid-names": (0.0, 1_000_000.0),
-        "coup": (0.0, 1_000.0),
+        "power-loss-during-io": (0.0, 1_000_000.0),
+        "power-loss-after-dir-change": (0.0, 1_000_000.0),
+        "leader-churn": (0.0, 1_000.0),
         "slow-disk": (0.0, 100.0),
-        "lasting-slow-disk": (0.0, 1.0),
+        "persistent-slow-disk": (0.0, 1.0),
         "full-disk": (0.0, 1e12),
         "corruption": (1.0, 1_000.0),
-        "transfer": (SHORTEST_PAUSE_S, 1_000.0),
+        "leader-transfer": (SHORTEST_PAUSE_S, 1_000.0),
         "add-member": (0.0, 1.0),
         "remove-member": (0.0, 1.0),
         "wipe": (0.0, 1.0),
-        "crash-amid-change": (0.0, 1_000.0),
-        "crash-amid-read": (0.0, 1_000.0),
+        "crash-during-reconfig": (0.0, 1_000.0),
+        "crash-during-read": (0.0, 1_000.0),
         "clock-skew": (0.0, 0.5),
         "clock-jump": (-1e10, 1e10),
     }

@@ -24,7 +24,7 @@ PROMOTED, FORCED, WITHOUT_POWER = 1.0, 1.0, 1.0
 
 
 class Transfer:
-    name = "transfer"
+    name = "leader-transfer"
     about = "groups' leaders hand over, to any voter or to the one that is furthest behind"
     mild = None
 
@@ -157,7 +157,7 @@ class Wipe:
 class CrashAmidChange:
     """The moments in which two sets of voters decide are too short for dates that are drawn before the run."""
 
-    name = "crash-amid-change"
+    name = "crash-during-reconfig"
     about = "as soon as members change, a leader goes, or a learner that is being filled"
     mild = None
 

@@ -51,7 +51,7 @@ class Delay:
 
 
 class Loss:
-    name = "loss"
+    name = "packet-loss"
     about = "packets are lost, and sent again by TCP after a while"
     mild = (0.001, 0.01)
 
@@ -66,7 +66,7 @@ class Loss:
 
 
 class Resets:
-    name = "resets"
+    name = "connection-reset"
     about = "connections break, with what is under way on them"
     mild = None
 

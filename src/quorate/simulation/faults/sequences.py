@@ -34,7 +34,7 @@ def _power_loss_of_many_amid_writes(random: Random, bout: Setting) -> list[Injec
     """Each is in the middle of writing what the others acknowledge."""
     target = random.choice(["majority", "all"])
     for_s = random.uniform(0.5, bout.end_s - bout.begin_s)
-    return [Injection("power-loss-in-operation", bout.begin_s, for_s, target, float(random.randrange(8)))]
+    return [Injection("power-loss-during-io", bout.begin_s, for_s, target, float(random.randrange(8)))]
 
 
 def _crash_while_catching_up(random: Random, bout: Setting) -> list[Injection]:
@@ -42,10 +42,10 @@ def _crash_while_catching_up(random: Random, bout: Setting) -> list[Injection]:
     follower = bout.node(random)
     back_s = bout.end_s - random.uniform(2.0, 3.0)
     away = random.choice(["crash", "partition-isolation"])
-    fault = random.choice(["crash", "power-loss", "power-loss-in-operation", "power-loss-in-operation"])
+    fault = random.choice(["crash", "power-loss", "power-loss-during-io", "power-loss-during-io"])
     amount = 0.0
     crash_at_s = back_s + random.uniform(0.02, 0.2)
-    if fault == "power-loss-in-operation":
+    if fault == "power-loss-during-io":
         # A start takes about a dozen operations, a snapshot that arrives and is installed another dozen.
         amount = float(random.randrange(40))
         crash_at_s = back_s + 0.001
@@ -64,7 +64,7 @@ def _power_loss_around_a_snapshot(random: Random, bout: Setting) -> list[Injecti
     for_s = bout.end_s - at_s
     return [
         Injection("snapshot", bout.begin_s, 0.0, "all"),
-        Injection("power-loss-in-operation", at_s, for_s, target, float(random.randrange(25))),
+        Injection("power-loss-during-io", at_s, for_s, target, float(random.randrange(25))),
     ]
 
 
@@ -74,9 +74,9 @@ def _crash_upon_crash(random: Random, bout: Setting) -> list[Injection]:
     found = []
     at_s = bout.begin_s
     while at_s < bout.end_s - 0.3:
-        fault = random.choice(["crash", "power-loss", "power-loss-in-operation"])
+        fault = random.choice(["crash", "power-loss", "power-loss-during-io"])
         for_s = random.uniform(0.02, 0.2)
-        amount = float(random.randrange(30)) if fault == "power-loss-in-operation" else 0.0
+        amount = float(random.randrange(30)) if fault == "power-loss-during-io" else 0.0
         found.append(Injection(fault, at_s, for_s, node, amount))
         at_s += for_s + random.choice([random.uniform(0.0, 0.01), random.uniform(0.0, 0.5)])
     return found
@@ -88,7 +88,7 @@ def _votes_forgotten(random: Random, bout: Setting) -> list[Injection]:
     found = [Injection("crash", bout.begin_s, min(3.0, bout.end_s - bout.begin_s), "leader")]
     for _ in range(3):
         amount = float(random.randrange(4))
-        found.append(Injection("power-loss-in-operation", at_s, 0.15, "all", amount))
+        found.append(Injection("power-loss-during-io", at_s, 0.15, "all", amount))
         at_s += 0.15 + random.uniform(0.0, 0.4)
     return found
 
@@ -109,7 +109,7 @@ def _coups_amid_slow_syncs(random: Random, bout: Setting) -> list[Injection]:
     """Leaders fall before their opening entries, or those of their predecessors, are on any quorum's disks."""
     longest_s = random.choice([0.02, 0.1, 0.3])
     return [
-        Injection("coup", bout.begin_s, bout.end_s - bout.begin_s, "", random.choice([0.02, 0.1, 0.5])),
+        Injection("leader-churn", bout.begin_s, bout.end_s - bout.begin_s, "", random.choice([0.02, 0.1, 0.5])),
         Injection("slow-disk", bout.begin_s, bout.end_s - bout.begin_s, bout.node(random), longest_s),
         Injection("slow-disk", bout.begin_s, bout.end_s - bout.begin_s, bout.victims(random), longest_s),
     ]
@@ -133,17 +133,17 @@ def _proposals_in_pieces(random: Random, bout: Setting) -> list[Injection]:
 SEQUENCES: tuple[FaultSequence, ...] = (
     FaultSequence(frozenset({"partition-isolation", "crash"}), (3.5, 5.0), _isolated_leader_then_crash),
     FaultSequence(frozenset({"pause", "power-loss"}), (3.5, 5.0), _paused_leader_then_power_loss),
-    FaultSequence(frozenset({"power-loss-in-operation"}), (1.0, 3.0), _power_loss_of_many_amid_writes),
+    FaultSequence(frozenset({"power-loss-during-io"}), (1.0, 3.0), _power_loss_of_many_amid_writes),
     FaultSequence(
-        frozenset({"crash", "power-loss", "power-loss-in-operation", "partition-isolation", "snapshot"}),
+        frozenset({"crash", "power-loss", "power-loss-during-io", "partition-isolation", "snapshot"}),
         (8.0, 14.0),
         _crash_while_catching_up,
     ),
-    FaultSequence(frozenset({"snapshot", "power-loss-in-operation"}), (1.0, 3.0), _power_loss_around_a_snapshot),
-    FaultSequence(frozenset({"crash", "power-loss", "power-loss-in-operation"}), (1.0, 4.0), _crash_upon_crash),
-    FaultSequence(frozenset({"crash", "power-loss-in-operation"}), (3.0, 5.0), _votes_forgotten),
+    FaultSequence(frozenset({"snapshot", "power-loss-during-io"}), (1.0, 3.0), _power_loss_around_a_snapshot),
+    FaultSequence(frozenset({"crash", "power-loss", "power-loss-during-io"}), (1.0, 4.0), _crash_upon_crash),
+    FaultSequence(frozenset({"crash", "power-loss-during-io"}), (3.0, 5.0), _votes_forgotten),
     FaultSequence(frozenset({"partition-isolation", "partition-one-way"}), (3.0, 7.0), _one_after_the_other),
-    FaultSequence(frozenset({"coup", "slow-disk"}), (2.0, 6.0), _coups_amid_slow_syncs),
+    FaultSequence(frozenset({"leader-churn", "slow-disk"}), (2.0, 6.0), _coups_amid_slow_syncs),
     FaultSequence(frozenset({"message-loss", "partition-one-way"}), (3.0, 8.0), _proposals_in_pieces, "paxos"),
     *STORAGE_SEQUENCES,
     *MEMBER_SEQUENCES,

@@ -26,7 +26,7 @@ def _leaders_lost_amid_a_change(random: Random, bout: Setting) -> list[Injection
     """Whoever leads when two sets of voters decide does not see the end of it."""
     return [
         _change(random, bout),
-        _whole("crash-amid-change", bout, "leader", random.choice(SOON_S)),
+        _whole("crash-during-reconfig", bout, "leader", random.choice(SOON_S)),
     ]
 
 
@@ -36,7 +36,7 @@ def _learner_lost_while_it_is_filled(random: Random, bout: Setting) -> list[Inje
         "wipe", bout.begin_s, random.uniform(0.05, 0.5), bout.victim(random), float(random.random() < 0.5)
     )
     first = random.choice([wiped, _whole("add-member", bout, "", 1.0)])
-    return [first, _whole("crash-amid-change", bout, "follower", random.choice([0.02, 0.3, 1.0]))]
+    return [first, _whole("crash-during-reconfig", bout, "follower", random.choice([0.02, 0.3, 1.0]))]
 
 
 def _partition_amid_a_change(random: Random, bout: Setting) -> list[Injection]:
@@ -76,14 +76,14 @@ def _leader_removed(random: Random, bout: Setting) -> list[Injection]:
         Injection("remove-member", bout.begin_s + half_s, half_s, "leader"),
     ]
     if random.random() < 0.5:
-        found.append(Injection("crash-amid-change", bout.begin_s + half_s, half_s, "leader", random.choice(SOON_S)))
+        found.append(Injection("crash-during-reconfig", bout.begin_s + half_s, half_s, "leader", random.choice(SOON_S)))
     return found
 
 
 def _transfers_in_trouble(random: Random, bout: Setting) -> list[Injection]:
     """Targets that lag, messages that get lost, disks that are slow: some give up, and no write may be lost."""
     return [
-        _whole("transfer", bout, "all", random.choice([0.2, 0.6])),
+        _whole("leader-transfer", bout, "all", random.choice([0.2, 0.6])),
         random.choice(
             [
                 _whole("slow-disk", bout, bout.node(random), random.uniform(0.1, 0.5)),
@@ -105,7 +105,7 @@ def _old_guard_amid_a_refill(random: Random, bout: Setting) -> list[Injection]:
     # Killed, not without power: its peers notice at once, and need not wait until it has been silent for long.
     lost = Injection("wipe", lost_at_s, 0.05, str(bout.nodes + random.randrange(2)), 0.0)
     return [
-        Injection("crash-amid-change", at_s, end_s - at_s, bout.node(random)),
+        Injection("crash-during-reconfig", at_s, end_s - at_s, bout.node(random)),
         *(Injection("add-member", at_s + later_s, lost_at_s - at_s - 0.3, "", 1.0) for later_s in (0.1, 0.2)),
         lost,
         *(Injection("crash", lost_at_s + random.uniform(2.0, 4.5), 0.1, bout.node(random)) for _ in range(2)),
@@ -114,11 +114,13 @@ def _old_guard_amid_a_refill(random: Random, bout: Setting) -> list[Injection]:
 
 MEMBER_SEQUENCES: tuple[FaultSequence, ...] = (
     FaultSequence(
-        frozenset({"add-member", "replace-member", "remove-member", "crash-amid-change"}),
+        frozenset({"add-member", "replace-member", "remove-member", "crash-during-reconfig"}),
         (4.0, 9.0),
         _leaders_lost_amid_a_change,
     ),
-    FaultSequence(frozenset({"wipe", "add-member", "crash-amid-change"}), (5.0, 9.0), _learner_lost_while_it_is_filled),
+    FaultSequence(
+        frozenset({"wipe", "add-member", "crash-during-reconfig"}), (5.0, 9.0), _learner_lost_while_it_is_filled
+    ),
     FaultSequence(
         frozenset({"add-member", "replace-member", "remove-member", "partition-isolation", "partition-one-way"}),
         (5.0, 9.0),
@@ -126,15 +128,15 @@ MEMBER_SEQUENCES: tuple[FaultSequence, ...] = (
     ),
     FaultSequence(frozenset({"wipe", "corruption"}), (4.0, 9.0), _one_folder_lost_after_the_other),
     FaultSequence(frozenset({"wipe", "crash", "partition-isolation"}), (3.0, 6.0), _votes_of_a_lost_folder),
-    FaultSequence(frozenset({"add-member", "remove-member", "crash-amid-change"}), (8.0, 14.0), _leader_removed),
+    FaultSequence(frozenset({"add-member", "remove-member", "crash-during-reconfig"}), (8.0, 14.0), _leader_removed),
     FaultSequence(
-        frozenset({"transfer", "slow-disk", "message-loss", "partition-isolation", "pause"}),
+        frozenset({"leader-transfer", "slow-disk", "message-loss", "partition-isolation", "pause"}),
         (2.0, 5.0),
         _transfers_in_trouble,
     ),
     *(
         FaultSequence(
-            frozenset({"add-member", "wipe", "crash", "crash-amid-change"}),
+            frozenset({"add-member", "wipe", "crash", "crash-during-reconfig"}),
             (12.0, 14.0),
             _old_guard_amid_a_refill,
             protocol,

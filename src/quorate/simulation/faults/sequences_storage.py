@@ -62,7 +62,7 @@ def _power_loss_amid_the_names_of_a_snapshot(random: Random, bout: Setting) -> l
     target = random.choice([bout.victim(random), "majority", "all"])
     for_s = random.uniform(0.5, bout.end_s - bout.begin_s)
     return [
-        Injection("power-loss-amid-names", bout.begin_s, for_s, target, float(random.randint(1, 6))),
+        Injection("power-loss-after-dir-change", bout.begin_s, for_s, target, float(random.randint(1, 6))),
         Injection("snapshot", bout.begin_s + 0.001, 0.0, "all"),
     ]
 
@@ -94,7 +94,7 @@ STORAGE_SEQUENCES: tuple[FaultSequence, ...] = (
     ),
     FaultSequence(frozenset({"slow-disk", "snapshot", "crash", "power-loss"}), (2.5, 4.0), _snapshot_on_a_slow_disk),
     FaultSequence(
-        frozenset({"snapshot", "power-loss-amid-names"}), (1.0, 3.0), _power_loss_amid_the_names_of_a_snapshot
+        frozenset({"snapshot", "power-loss-after-dir-change"}), (1.0, 3.0), _power_loss_amid_the_names_of_a_snapshot
     ),
     FaultSequence(frozenset({"snapshot", "partition-isolation"}), (4.0, 6.0), _short_absence_behind_a_snapshot),
     FaultSequence(frozenset({"delay", "slow-disk"}), (3.0, 6.0), _one_node_is_slow),
