@@ -51,7 +51,7 @@ def end_if_silent(writer: asyncio.StreamWriter, lease_s: float) -> None:
 class LockServer:
     """Connections on one side, one node of the replicated locks on the other."""
 
-    def __init__(self, locks: quorate.Replicated[Locks], lease_ms: int) -> None:
+    def __init__(self, locks: quorate.AsyncReplicated[Locks], lease_ms: int) -> None:
         self.locks = locks
         self.lease_ms = lease_ms
         self.connections: dict[str, Connection] = {}
@@ -156,7 +156,7 @@ class LockServer:
         led_s = 0.0
         while True:
             await asyncio.sleep(self.lease_ms / 4000)
-            led_s = led_s + self.lease_ms / 4000 if self.locks.leads else 0.0
+            led_s = led_s + self.lease_ms / 4000 if self.locks.is_leader else 0.0
             if led_s * 1000 > self.lease_ms:
                 try:
                     await self.locks.submit(Locks.expire)
@@ -258,11 +258,11 @@ class Connection:
 async def run(arguments: argparse.Namespace) -> None:
     members = dict(enumerate(arguments.members.split(",")))
     data = arguments.data or Path("tcp-lock-data", f"node-{arguments.node}")
-    locks = quorate.Replicated(
+    locks = quorate.AsyncReplicated(
         Locks,
         node=arguments.node,
         members=members,
-        data=data,
+        data_dir=data,
         protocol=arguments.protocol,
         name="tcp-lock",
         tls=arguments.tls,

@@ -39,10 +39,10 @@ if TYPE_CHECKING:
     )
     from quorate.objects.object import Object
     from quorate.objects.transaction import Transaction, transaction
-    from quorate.statemachine.blocking import BlockingReplicated
+    from quorate.statemachine.blocking import Replicated
     from quorate.statemachine.embedded import embedded_cluster
     from quorate.statemachine.machine import StateMachine, command
-    from quorate.statemachine.replicated import Replicated
+    from quorate.statemachine.replicated import AsyncReplicated
     from quorate.testing.server import Server
 
 _HOMES = MappingProxyType(
@@ -68,7 +68,7 @@ _HOMES = MappingProxyType(
         "AsyncJob": "quorate.client.recipes.job",
         "AsyncLock": "quorate.client.recipes.lock",
         "AsyncObjects": "quorate.client.objects",
-        "BlockingReplicated": "quorate.statemachine.blocking",
+        "Replicated": "quorate.statemachine.blocking",
         "Change": "quorate.client.values",
         "Client": "quorate.client.blocking",
         "Entry": "quorate.client.values",
@@ -77,7 +77,7 @@ _HOMES = MappingProxyType(
         "Object": "quorate.objects.object",
         "Objects": "quorate.client.objects",
         "QueueEmpty": "quorate.client.recipes.queue",
-        "Replicated": "quorate.statemachine.replicated",
+        "AsyncReplicated": "quorate.statemachine.replicated",
         "Server": "quorate.testing.server",
         "StateMachine": "quorate.statemachine.machine",
         "Transaction": "quorate.objects.transaction",
@@ -94,7 +94,7 @@ __all__ = [
     "AsyncJob",
     "AsyncLock",
     "AsyncObjects",
-    "BlockingReplicated",
+    "AsyncReplicated",
     "CallFailed",
     "CannotStart",
     "Change",

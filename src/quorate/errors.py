@@ -12,7 +12,7 @@ QuorateError
     LeadershipLost      the same, of an election
   Compacted             the history that was asked for is no longer kept
 
-Of replicated classes (`quorate.Replicated`):
+Of replicated classes (`quorate.AsyncReplicated`):
 
   CommandError          the command was carried out, and this is what it came to: the same on every node
     InvalidState        the state now holds what its declaration does not allow, so no snapshot can be taken

@@ -43,7 +43,7 @@ class Majority:
                 present += 1
         return 2 * present > len(self.members)
 
-    def greatest_held(self, values: Mapping[int, int]) -> int:
+    def highest_quorum_value(self, values: Mapping[int, int]) -> int:
         """The greatest value that some quorum holds or exceeds: {n: values[n] >= v} is a quorum.
 
         `values` maps every member to a number; entries of others do not matter.
@@ -74,8 +74,8 @@ class Joint:
     def is_quorum(self, nodes: Collection[int]) -> bool:
         return self.old.is_quorum(nodes) and self.new.is_quorum(nodes)
 
-    def greatest_held(self, values: Mapping[int, int]) -> int:
-        return min(self.old.greatest_held(values), self.new.greatest_held(values))
+    def highest_quorum_value(self, values: Mapping[int, int]) -> int:
+        return min(self.old.highest_quorum_value(values), self.new.highest_quorum_value(values))
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ class Nobody:
     def is_quorum(self, nodes: Collection[int]) -> bool:
         return False
 
-    def greatest_held(self, values: Mapping[int, int]) -> int:
+    def highest_quorum_value(self, values: Mapping[int, int]) -> int:
         raise ValueError("nobody holds anything")
 
 
@@ -113,8 +113,8 @@ class AtLeast:
                 present += 1
         return present >= self.size
 
-    def greatest_held(self, values: Mapping[int, int]) -> int:
-        """As `Majority.greatest_held`."""
+    def highest_quorum_value(self, values: Mapping[int, int]) -> int:
+        """As `Majority.highest_quorum_value`."""
         descending = sorted([values[member] for member in self.members], reverse=True)
         return descending[self.size - 1]
 

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from quorate.checking.history import HistoryError, JsonValue, Operation
-from quorate.checking.linearizability import Answer, Verdict, check
+from quorate.checking.linearizability import CheckResult, Verdict, check
 from quorate.checking.models import KV, LOCK, MODELS, QUEUE, REGISTER, Model
 from tests.checking.brute_force import linearizable, random_history
 from tests.checking.histories import keyed, op
@@ -268,7 +268,7 @@ def hard(letters: int = 7) -> list[Operation]:
 
 
 def test_running_out_of_steps_is_undecided() -> None:
-    few: Answer = check(hard(), KV, max_steps=1_000)
+    few: CheckResult = check(hard(), KV, max_steps=1_000)
     assert (few.verdict, few.key, few.counterexample) == (Verdict.UNDECIDED, "x", ())
     assert few.steps <= 1_000 + len(hard())
     assert check(hard(), KV).verdict is Verdict.INVALID

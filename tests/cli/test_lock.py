@@ -85,10 +85,10 @@ def test_signals_reach_the_command_and_its_children(server: Server) -> None:
 def test_who_is_ended_while_it_waits_leaves_the_line(server: Server) -> None:
     with Client(server.address) as client, client.lock("line") as lock:
         with running(server.address, "lock", "line", "--", "true") as process:
-            eventually(lock.waiting, "the command stands in line")
+            eventually(lock.waiters, "the command stands in line")
             process.send_signal(signal.SIGTERM)
             assert process.wait() == -signal.SIGTERM
-        assert lock.waiting() == []
+        assert lock.waiters() == []
 
 
 # --- losing it -----------------------------------------------------------------------------------

@@ -36,7 +36,7 @@ def test_etcdctl_waits_for_our_lock(client: quorate.Client, address: str) -> Non
         client.lock("ours") as lock,
         running_etcdctl([address], "lock", "quorate/locks/ours", "echo", "it is mine") as other,
     ):
-        while not lock.waiting():
+        while not lock.waiters():
             assert other.poll() is None
         assert lock.held and len(lock.holders()) == 1
         lock.release()
@@ -51,7 +51,7 @@ def test_we_wait_for_the_lock_of_etcdctl(client: quorate.Client, address: str) -
         with pytest.raises(quorate.NotAcquired):
             lock.acquire(timeout=0)
         with in_threads(lock.acquire):
-            while not lock.waiting():
+            while not lock.waiters():
                 assert other.poll() is None
             assert len(lock.holders()) == 1
             resign(other)
@@ -69,13 +69,13 @@ def test_etcdctl_stands_in_our_election(client: quorate.Client, address: str) ->
             assert next(leaders) == leader
             assert line(observer).startswith(name) and line(observer) == "theirs"
             with in_threads(election.acquire):
-                while not election.waiting():
+                while not election.waiters():
                     assert candidate.poll() is None
                 resign(candidate)
         assert election.held and next(leaders).value == "ours"
         assert line(observer).startswith(name) and line(observer) == "ours"
         with running_etcdctl([address], "elect", name, "theirs again") as candidate:
-            while not election.waiting():
+            while not election.waiters():
                 assert candidate.poll() is None
             election.release()
             assert line(candidate).startswith(name) and line(candidate) == "theirs again"

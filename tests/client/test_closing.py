@@ -26,12 +26,12 @@ def test_who_waits_for_a_lock_does_not_stand_in_line_again(quorate_server: quora
         async with client.lock("printer") as lock:
             closed = quorate.AsyncClient(quorate_server.address)
             waiter = asyncio.ensure_future(closed.lock("printer").acquire())
-            while not await lock.waiting():
+            while not await lock.waiters():
                 pass
             await closed.close()
             with pytest.raises(quorate.ClientClosed):
                 await waiter
-            assert not await lock.waiting()
+            assert not await lock.waiters()
 
     run(quorate_server, close_with_a_waiter)
 

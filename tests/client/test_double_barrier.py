@@ -58,7 +58,7 @@ def test_too_few_do_not_enter(client: quorate.Client) -> None:
         # The next round begins when this one is over.
         with pytest.raises(quorate.NotAcquired):
             client.double_barrier("alone", count=1).enter(timeout=0)
-        assert len(alone.holders()) == 1 and alone.waiting() == []
+        assert len(alone.holders()) == 1 and alone.waiters() == []
     with pytest.raises(ValueError, match="at least 1"):
         client.double_barrier("few", count=0)
 
@@ -98,7 +98,7 @@ async def come_late(address: str) -> None:
         first, second, late = (client.double_barrier("late", count=2, timeout=LIMIT_S) for _ in range(3))
         await asyncio.gather(first.enter(), second.enter())
         entering = asyncio.ensure_future(late.enter())
-        while not (waiting := await first.waiting()):
+        while not (waiting := await first.waiters()):
             pass
         assert len(waiting) == 1 and len(await first.holders()) == 2
         again = asyncio.ensure_future(first.leave())

@@ -64,7 +64,7 @@ def test_recipes_that_were_made_before_a_fork_work_in_both(client: quorate.Clien
         hits.add()
         config.update(debug=True)
         in_child(use_them)
-        assert lock.held and jobs.counts().taken == 0
+        assert lock.held and jobs.counts().in_flight == 0
 
 
 def test_threads_of_a_child_may_come_first_at_the_same_time(client: quorate.Client) -> None:

@@ -35,7 +35,7 @@ def test_one_holds_and_the_next_waits(client: quorate.Client, address: str) -> N
         assert lock.held and [place.owner for place in lock.holders()] == ["tester"]
         thread = threading.Thread(target=second)
         thread.start()
-        while not (waiting := lock.waiting()):
+        while not (waiting := lock.waiters()):
             pass
         assert [place.owner for place in waiting] == ["second"]
         order.append("first")
@@ -123,7 +123,7 @@ async def cancel_a_waiter(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
         async with client.lock("queue") as lock:
             waiter = asyncio.ensure_future(client.lock("queue").acquire())
-            while not await lock.waiting():
+            while not await lock.waiters():
                 pass
             waiter.cancel()
             with pytest.raises(asyncio.CancelledError):
@@ -170,10 +170,10 @@ async def give_up_in_the_middle(address: str) -> None:
             waiters = []
             for number in 1, 2:
                 waiters.append(asyncio.ensure_future(client.lock("middle").acquire()))
-                while len(await lock.waiting()) < number:
+                while len(await lock.waiters()) < number:
                     pass
             waiters[0].cancel()
-            while len(await lock.waiting()) == 2:
+            while len(await lock.waiters()) == 2:
                 pass
             for _ in range(10):
                 await client.get("something")

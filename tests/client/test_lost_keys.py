@@ -68,7 +68,7 @@ def test_a_loss_is_noticed_after_compaction(address: str, removed: str) -> None:
                 await client.get("let the watches resume")
             assert lock.held and lease.alive
             if removed == "key":
-                await operator.delete(lock.claim_key())
+                await operator.delete(lock.lock_key())
             else:
                 await operator._core.etcd.lease_revoke(LeaseRevokeRequest(ID=lease.id))
             await lost.wait()
@@ -84,7 +84,7 @@ def test_a_deletion_at_the_compacted_revision_is_noticed(address: str) -> None:
             await lock.acquire()
             client._core.etcd.suspend()
             async with operator.transaction() as deletion:
-                deletion.delete(lock.claim_key())
+                deletion.delete(lock.lock_key())
             await operator._core.etcd.compact(CompactionRequest(revision=deletion.revision, physical=True))
             client._core.etcd.resume()
             await lost.wait()
@@ -98,9 +98,9 @@ def test_force_release_removes_only_the_named_holder(address: str) -> None:
             first, second, seen = client.lock("forced"), client.lock("forced"), operator.lock("forced")
             token = await first.acquire()
             waiter = asyncio.ensure_future(second.acquire())
-            while not await seen.waiting():
+            while not await seen.waiters():
                 pass
-            assert not await seen.force_release((await seen.waiting())[0].token)
+            assert not await seen.force_release((await seen.waiters())[0].token)
             assert await seen.force_release(token)
             assert await waiter > token
             with pytest.raises(quorate.LockLost):

@@ -27,7 +27,7 @@ class Loss:
         self.lost()
         return self.answers.pop()
 
-    def loss(self) -> LockLost:
+    def lost_error(self) -> LockLost:
         return LockLost("lost")
 
 

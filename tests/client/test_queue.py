@@ -61,7 +61,7 @@ def test_a_waiting_worker_gets_the_next_job(client: quorate.Client, address: str
     jobs = client.queue("waiting")
     with in_threads(*[work] * 3):
         while len([*client.scan("quorate/queues/waiting/line/")]) < 3:
-            assert jobs.counts().taken == 0
+            assert jobs.counts().in_flight == 0
         for number in range(10):
             jobs.put(number)
         assert {done.get(timeout=LIMIT_S) for _ in range(10)} == {*range(10)}
@@ -81,15 +81,15 @@ def test_a_job_that_fails_comes_back_and_is_given_up(client: quorate.Client) -> 
         assert job.value == "next" and jobs.counts() == (0, 0, 1, 1)
     (letter,) = jobs.dead_letters()
     assert (letter.value, letter.attempts, letter.error[:17]) == ("broken", 2, "ZeroDivisionError")
-    jobs.put_back(letter)
+    jobs.retry(letter)
     with pytest.raises(quorate.Conflict, match="no dead letter"):
-        jobs.drop(letter)
+        jobs.discard(letter)
     with pytest.raises(ZeroDivisionError), jobs.get(timeout=0) as job:
         assert job.attempt == 1
         _ = 1 // 0
     with pytest.raises(ZeroDivisionError), jobs.get(timeout=0):
         _ = 1 // 0
-    jobs.drop(*jobs.dead_letters())
+    jobs.discard(*jobs.dead_letters())
     assert jobs.counts() == (0, 0, 0, 0)
 
 
@@ -100,7 +100,7 @@ def test_who_is_interrupted_gives_the_job_back_uncounted(client: quorate.Client)
         raise KeyboardInterrupt
     with jobs.get(timeout=0) as job:
         assert job.attempt == 1
-        job.put_back()
+        job.requeue()
     with jobs.get(timeout=0) as job:
         assert job.attempt == 1
         job.done()
@@ -267,7 +267,7 @@ async def give_up_taking(address: str) -> None:
         await jobs.put("wanted")
         turns = 0
         while True:
-            taking = asyncio.ensure_future(jobs.take())
+            taking = asyncio.ensure_future(jobs.next_job())
             for _ in range(turns):
                 await asyncio.sleep(0)
             turns += 1
@@ -278,7 +278,7 @@ async def give_up_taking(address: str) -> None:
             if taking.cancelled():
                 async with jobs.get(timeout=LIMIT_S) as job:
                     assert job.attempt == 1
-                    await job.put_back()
+                    await job.requeue()
 
 
 def test_who_gives_up_keeps_no_job(address: str) -> None:
@@ -293,7 +293,7 @@ async def take_large_jobs(address: str) -> None:
             await jobs.put("x" * 300_000)
         await asyncio.gather(*(jobs.put("x" * 250_000, delay=delay) for delay in (0, 1) for _ in range(6)))
         now_s += 1
-        for job in await asyncio.gather(*(jobs.take(timeout=LIMIT_S) for _ in range(12))):
+        for job in await asyncio.gather(*(jobs.next_job(timeout=LIMIT_S) for _ in range(12))):
             assert len(job.value) == 250_000
             await job.done()
 

@@ -46,11 +46,11 @@ def test_a_writer_is_not_starved(client: quorate.Client) -> None:
     first = table.read()
     first.acquire()
     with in_threads(write):
-        while len(first.waiting()) < 1:
+        while len(first.waiters()) < 1:
             pass
         # A reader that comes now has the writer before it, although others read.
         with in_threads(read):
-            while len(first.waiting()) < 2:
+            while len(first.waiters()) < 2:
                 pass
             assert len(first.holders()) == 1 and not order
             first.release()
@@ -89,7 +89,7 @@ async def exclude_writers(address: str) -> None:
             tasks = []
             for work in [read] * 5 + [write, write] + [read] * 5:
                 tasks.append(asyncio.ensure_future(work()))
-                while len(await table.read().waiting()) < len(tasks):
+                while len(await table.read().waiters()) < len(tasks):
                     pass
         async with asyncio.timeout(LIMIT_S):
             await asyncio.gather(*tasks)

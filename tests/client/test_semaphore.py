@@ -28,7 +28,7 @@ def test_no_more_than_the_limit_are_inside(client: quorate.Client) -> None:
         two.release()
         with gpu as four:
             assert four.held and not two.held
-    assert gpu.holders() == gpu.waiting() == []
+    assert gpu.holders() == gpu.waiters() == []
 
 
 def test_threads_share_one(client: quorate.Client) -> None:
@@ -44,7 +44,7 @@ def test_threads_share_one(client: quorate.Client) -> None:
             inside.pop()
 
     with gpu as one, gpu as two, in_threads(*[work] * 8):
-        while len(gpu.waiting()) < 8:
+        while len(gpu.waiters()) < 8:
             pass
         first, second = gpu.holders()
         assert first.token < second.token

@@ -22,7 +22,7 @@ def test_the_greatest_held_value_is_held_by_a_quorum_and_no_greater_one_is(
 ) -> None:
     values = {member: data.draw(st.integers(0, 9)) for member in members}
     majority = Majority(members)
-    greatest = majority.greatest_held(values)
+    greatest = majority.highest_quorum_value(values)
     assert majority.is_quorum([member for member in members if values[member] >= greatest])
     assert not majority.is_quorum([member for member in members if values[member] > greatest])
 
@@ -56,7 +56,7 @@ def test_what_a_joint_quorum_holds_is_held_by_both_sets(
 ) -> None:
     joint = Joint(Majority(old), Majority(new))
     values = {member: data.draw(st.integers(0, 9)) for member in joint.members}
-    greatest = joint.greatest_held(values)
+    greatest = joint.highest_quorum_value(values)
     assert joint.is_quorum([member for member in joint.members if values[member] >= greatest])
     assert not joint.is_quorum([member for member in joint.members if values[member] > greatest])
 
@@ -64,7 +64,7 @@ def test_what_a_joint_quorum_holds_is_held_by_both_sets(
 def test_nobody_decides_nothing() -> None:
     assert not Nobody().is_quorum([]) and not Nobody().is_quorum([1, 2, 3])
     with pytest.raises(ValueError, match="nobody"):
-        Nobody().greatest_held({1: 1})
+        Nobody().highest_quorum_value({1: 1})
 
 
 @given(st.integers(1, 7), st.data())
@@ -81,7 +81,7 @@ def test_what_a_flexible_quorum_holds_is_held_by_as_many_as_it_asks_for(total: i
     size = data.draw(st.integers(1, total))
     phase_2 = Flexible(tuple(range(total)), total, size).phase_2
     values = {member: data.draw(st.integers(0, 9)) for member in range(total)}
-    greatest = phase_2.greatest_held(values)
+    greatest = phase_2.highest_quorum_value(values)
     assert phase_2.is_quorum([member for member in values if values[member] >= greatest])
     assert not phase_2.is_quorum([member for member in values if values[member] > greatest])
 

@@ -202,8 +202,8 @@ from quorate.quorums import Majority
             ),
             Change(
                 _LEADER,
-                "rounds.confirm(core.quorum.phase_2.greatest_held(self._answered_rounds))",
-                "rounds.confirm(Majority(tuple(core.configuration.voters)).greatest_held(self._answered_rounds))",
+                "rounds.confirm(core.quorum.phase_2.highest_quorum_value(self._answered_rounds))",
+                "rounds.confirm(Majority(tuple(core.configuration.voters)).highest_quorum_value(self._answered_rounds))",
             ),
         ),
     ),

@@ -166,7 +166,7 @@ MUTANTS: Final = (
         "every quorum of phase 2 meets every quorum of phase 1: one acceptor less will do",
         Change(
             _LEADER,
-            "chosen_position = core.quorum.phase_2.greatest_held(self._match_positions)",
+            "chosen_position = core.quorum.phase_2.highest_quorum_value(self._match_positions)",
             "chosen_position = sorted([self._match_positions[node] for node in core.voters])[len(core.voters) // 2]",
         ),
     ),
@@ -227,7 +227,7 @@ MUTANTS: Final = (
         "barriers pass without the round: a leader that was deposed without knowing it shows old data",
         Change(
             _STABLE_LEADER,
-            "rounds.confirm(core.quorum.phase_2.greatest_held(self._answered_rounds))",
+            "rounds.confirm(core.quorum.phase_2.highest_quorum_value(self._answered_rounds))",
             "rounds.confirm(rounds.current)",
         ),
     ),

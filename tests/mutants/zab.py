@@ -284,7 +284,7 @@ MUTANTS: Final = (
         "an entry is committed when a quorum has it: one server is enough",
         Change(
             _LEADER,
-            "held_position = core.quorum.greatest_held(self._match_positions)",
+            "held_position = core.quorum.highest_quorum_value(self._match_positions)",
             "held_position = max(self._match_positions.values())",
         ),
     ),
@@ -293,7 +293,7 @@ MUTANTS: Final = (
         "barriers pass without the round: a leader that was deposed without knowing it shows old data",
         Change(
             _STABLE_LEADER,
-            "rounds.confirm(core.quorum.phase_2.greatest_held(self._answered_rounds))",
+            "rounds.confirm(core.quorum.phase_2.highest_quorum_value(self._answered_rounds))",
             "rounds.confirm(rounds.current)",
         ),
     ),

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 
-from quorate.client.zookeeper import Transaction, ZooKeeperClient
+from quorate.client.zookeeper import ZooKeeperClient, ZooKeeperTransaction
 from quorate.client.zookeeper_errors import NoNode, ZooKeeperError
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.messages import Request, text_answer
@@ -238,8 +238,8 @@ def test_znodes(reads: bool, writes: bool) -> None:
             with pytest.raises(NoNode):
                 await client.get_children2("/none")
             with pytest.raises(ZooKeeperError):
-                await client.multi(Transaction().set("/a", b"secret").delete("/b").check("/a", 0))
-            await client.multi(Transaction().create("/b", b"secret" * 100_000).set("/a", b""))
+                await client.multi(ZooKeeperTransaction().set("/a", b"secret").delete("/b").check("/a", 0))
+            await client.multi(ZooKeeperTransaction().create("/b", b"secret" * 100_000).set("/a", b""))
             cluster.hold()
             with pytest.raises(ZooKeeperError):
                 write = client.set("/a", b"secret")

@@ -77,7 +77,7 @@ def truncate_in_memory(self: Core, position: int) -> None:
 def commit_by_counting(self: Leader) -> None:
     """`_advance_commit` without the look at the term."""
     core = self.core
-    held_position, former_position = core.quorum.greatest_held(self._match_positions), core.commit_position
+    held_position, former_position = core.quorum.highest_quorum_value(self._match_positions), core.commit_position
     if core.commit(held_position):
         for entry in core.log.between(max(former_position, core.log.base_position) + 1, held_position):
             if entry.position > self.opening_position:

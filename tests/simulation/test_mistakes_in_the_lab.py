@@ -93,7 +93,7 @@ def save_the_epoch_first() -> Callable[[zab_core.Core], None]:
 
 
 def commit_before_the_opening(self: ZabLeader) -> None:
-    held_position = self.core.quorum.greatest_held(self._match_positions)
+    held_position = self.core.quorum.highest_quorum_value(self._match_positions)
     if held_position > self.core.commit_position:
         self._commit(held_position)
 

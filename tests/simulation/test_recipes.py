@@ -75,7 +75,7 @@ async def _trust_the_lock(world: ClientWorld) -> None:
                     newest = world.shared.setdefault("token", 0)
                     world.shared["token"] = lock.token
                     if lock.token < newest:
-                        world.violated("order", "somebody writes too late")
+                        world.fail("order", "somebody writes too late")
             except quorate.QuorateError:
                 await asyncio.sleep(0.1)
             world.progress()

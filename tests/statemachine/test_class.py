@@ -113,7 +113,7 @@ def test_what_a_command_returned_does_not_change_later() -> None:
 
 
 def test_a_parameter_may_be_named_as_one_of_submit(tmp_path: Path) -> None:
-    node = quorate.Replicated(Careless, node=0, members={0: "127.0.0.1:7000"}, data=tmp_path)
+    node = quorate.AsyncReplicated(Careless, node=0, members={0: "127.0.0.1:7000"}, data_dir=tmp_path)
     with pytest.raises(quorate.NodeStopped):
         asyncio.run(node.submit(Careless.say, command="echo"))
 

@@ -37,20 +37,20 @@ def run(work: Coroutine[Any, Any, None]) -> None:
     asyncio.run(asyncio.wait_for(work, LIMIT_S))
 
 
-async def follower_of(cluster: list[quorate.Replicated[Stock]]) -> quorate.Replicated[Stock]:
+async def follower_of(cluster: list[quorate.AsyncReplicated[Stock]]) -> quorate.AsyncReplicated[Stock]:
     await leader_of(cluster)
-    return next(node for node in cluster if not node.leads)
+    return next(node for node in cluster if not node.is_leader)
 
 
-async def leader_of(cluster: list[quorate.Replicated[Stock]]) -> quorate.Replicated[Stock]:
+async def leader_of(cluster: list[quorate.AsyncReplicated[Stock]]) -> quorate.AsyncReplicated[Stock]:
     while True:
         for node in cluster:
-            if node.leads:
+            if node.is_leader:
                 return node
         await asyncio.sleep(0.01)
 
 
-async def snapshot_of(node: quorate.Replicated[Any]) -> None:
+async def snapshot_of(node: quorate.AsyncReplicated[Any]) -> None:
     """Until one was taken of the class's state."""
     while True:
         (group,) = (group for group in node.status()["groups"] if group["service"] == "statemachine")
@@ -160,9 +160,11 @@ def test_a_command_that_raises_ends_who_leads_and_is_carried_out_once_the_class_
 
     members = dict(enumerate(peers(2)))
 
-    def cluster_of(machine: type[Stock]) -> list[quorate.Replicated[Stock]]:
+    def cluster_of(machine: type[Stock]) -> list[quorate.AsyncReplicated[Stock]]:
         return [
-            quorate.Replicated(machine, node=n, members=members, data=tmp_path / f"{n}", protocol=protocol, name="shop")
+            quorate.AsyncReplicated(
+                machine, node=n, members=members, data_dir=tmp_path / f"{n}", protocol=protocol, name="shop"
+            )
             for n in members
         ]
 
@@ -182,7 +184,7 @@ def test_a_command_that_raises_ends_who_leads_and_is_carried_out_once_the_class_
         with pytest.raises(quorate.NodeStopped, match=why):
             await leader.query(Stock.count, "apples")
         with pytest.raises(quorate.NodeStopped, match=why):
-            _ = [leadership async for leadership in leader.leaderships()]
+            _ = [leadership async for leadership in leader.leadership_changes()]
         await asyncio.gather(*(node.stop() for node in cluster))
 
     async def broken_still() -> None:
@@ -232,12 +234,12 @@ def test_members_come_and_go_with_the_commands_of_every_cluster(tmp_path: Path, 
     *addresses, first_admin, last_admin = peers(6)
     admins = {0: first_admin, 3: last_admin}
 
-    def node_of(node: int, members: list[str], *, join: bool = False) -> quorate.Replicated[Stock]:
-        return quorate.Replicated(
+    def node_of(node: int, members: list[str], *, join: bool = False) -> quorate.AsyncReplicated[Stock]:
+        return quorate.AsyncReplicated(
             Stock,
             node=node,
             members=dict(enumerate(members)),
-            data=tmp_path / f"{node}",
+            data_dir=tmp_path / f"{node}",
             protocol="paxos",
             join=join,
             admin=admins.get(node),
@@ -270,17 +272,17 @@ def test_reads_may_be_older_and_say_how_old() -> None:
             leader = await leader_of(cluster)
             await leader.submit(Stock.add, "apples", 3)
             # Whoever has written through one node sees it at every other one.
-            session = follower.reads("session", token=leader.token)
+            session = follower.reader("session", token=leader.token)
             assert await session.query(Stock.count, "apples") == 3 and session.token >= leader.token
-            strong = follower.reads()
+            strong = follower.reader()
             assert (await strong.query(Stock.count, "apples"), strong.age) == (3, 0)
-            bounded = follower.reads(max_age=60)
+            bounded = follower.reader(max_age=60)
             assert await bounded.query(Stock.count, "apples") == 3
             assert bounded.age is not None and 0 < bounded.age < 60
-            local = follower.reads("eventual")
+            local = follower.reader("eventual")
             assert await local.query(Stock.count, "apples") == 3
             with pytest.raises(ValueError, match="newest"):
-                follower.reads("newest")  # type: ignore[arg-type]
+                follower.reader("newest")  # type: ignore[arg-type]
 
     run(shop())
 
@@ -301,7 +303,7 @@ def test_events_tell_of_leaders_and_of_changes() -> None:
             await leader.submit(Stock.add, "apples")
             await changed.wait()
             stopped = None
-            async for leadership in follower.leaderships():
+            async for leadership in follower.leadership_changes():
                 if stopped is None and leadership.leader is not None:
                     stopped = leadership.leader
                     await cluster[stopped].stop()
@@ -360,7 +362,7 @@ def test_before_its_cluster_is_formed_a_node_says_whom_it_waits_for(
     members = dict(enumerate(peers(2)))
 
     async def alone() -> None:
-        async with quorate.Replicated(Stock, node=0, members=members, data=tmp_path) as node:
+        async with quorate.AsyncReplicated(Stock, node=0, members=members, data_dir=tmp_path) as node:
             seen = r"a new cluster is formed once all its first members have met: node 1 \(127\.0\.0\.1:\d+\) missing"
             with pytest.raises(quorate.Refused, match=seen):
                 await node.submit(Stock.add, "apples")
@@ -377,8 +379,8 @@ def test_nodes_with_different_protocols_say_so(tmp_path: Path, peers: Peers, mon
     members = dict(enumerate(peers(2)))
 
     async def apart() -> None:
-        one = quorate.Replicated(Stock, node=0, members=members, data=tmp_path / "0", protocol="paxos")
-        other = quorate.Replicated(Stock, node=1, members=members, data=tmp_path / "1", protocol="zab")
+        one = quorate.AsyncReplicated(Stock, node=0, members=members, data_dir=tmp_path / "0", protocol="paxos")
+        other = quorate.AsyncReplicated(Stock, node=1, members=members, data_dir=tmp_path / "1", protocol="zab")
         async with one, other:
             with pytest.raises(quorate.Refused, match="node 0 runs the protocol paxos, node 1 zab"):
                 await one.submit(Stock.add, "apples")
@@ -388,7 +390,7 @@ def test_nodes_with_different_protocols_say_so(tmp_path: Path, peers: Peers, mon
 
 def test_a_program_without_an_event_loop(tmp_path: Path, peers: Peers) -> None:
     members = dict(enumerate(peers(1)))
-    stock = quorate.BlockingReplicated(Stock, node=0, members=members, data=tmp_path, protocol="zab")
+    stock = quorate.Replicated(Stock, node=0, members=members, data_dir=tmp_path, protocol="zab")
     with pytest.raises(quorate.NodeStopped, match="does not run"):
         stock.submit(Stock.add, "apples")
     for count in (20, 40):
@@ -402,12 +404,12 @@ def test_a_program_without_an_event_loop(tmp_path: Path, peers: Peers) -> None:
             with pytest.raises(RuntimeError, match="runs already"):
                 stock.start()
             with pytest.raises(quorate.CannotStart, match="another process"):
-                quorate.BlockingReplicated(Stock, node=0, members=members, data=tmp_path).start()
+                quorate.Replicated(Stock, node=0, members=members, data_dir=tmp_path).start()
 
 
 def test_threads_whose_calls_are_under_way_when_the_node_is_stopped_are_told(tmp_path: Path, peers: Peers) -> None:
     members = dict(enumerate(peers(1)))
-    stock = quorate.BlockingReplicated(Stock, node=0, members=members, data=tmp_path)
+    stock = quorate.Replicated(Stock, node=0, members=members, data_dir=tmp_path)
 
     def until_it_stops(calls: threading.Semaphore) -> None:
         with pytest.raises((quorate.NodeStopped, quorate.Refused, quorate.OutcomeUnknown)):
@@ -452,11 +454,11 @@ def test_nodes_speak_tls_and_know_a_secret(tmp_path: Path, peers: Peers) -> None
     (tmp_path / "secret").chmod(0o600)
     members = dict(enumerate(peers(2)))
 
-    def one(node: int, **changes: Any) -> quorate.Replicated[Stock]:
+    def one(node: int, **changes: Any) -> quorate.AsyncReplicated[Stock]:
         certificate = authority.issue("node", str(node), ["127.0.0.1"], 1)
         tls = (certificate, certificate.with_suffix(".key"), tmp_path / "ca.pem")
         given: dict[str, Any] = {"tls": tls, "secret": tmp_path / "secret", **changes}
-        return quorate.Replicated(Stock, node=node, members=members, data=tmp_path / f"{node}", **given)
+        return quorate.AsyncReplicated(Stock, node=node, members=members, data_dir=tmp_path / f"{node}", **given)
 
     async def shop() -> None:
         async with one(0) as zero, one(1):
@@ -475,7 +477,7 @@ def test_nodes_speak_tls_and_know_a_secret(tmp_path: Path, peers: Peers) -> None
 
 
 def test_what_cannot_start_says_why(tmp_path: Path, peers: Peers) -> None:
-    good: dict[str, Any] = {"node": 0, "members": dict(enumerate(peers(1))), "data": tmp_path / "data"}
+    good: dict[str, Any] = {"node": 0, "members": dict(enumerate(peers(1))), "data_dir": tmp_path / "data"}
     for changed, seen in (
         ({"protocol": "chubby"}, "protocol 'chubby': there are "),
         ({"members": {}}, "members has 0 nodes: there can be 1 to 9"),
@@ -488,24 +490,24 @@ def test_what_cannot_start_says_why(tmp_path: Path, peers: Peers) -> None:
         ({"members": {0: "10.0.0.1:7000"}}, r"other machines can connect.* Give tls=\(cert, key, ca\)"),
     ):
         with pytest.raises(quorate.CannotStart, match=seen):
-            quorate.Replicated(Stock, **{**good, **changed})
+            quorate.AsyncReplicated(Stock, **{**good, **changed})
 
     async def twice() -> None:
-        async with quorate.Replicated(Stock, **good) as node:
+        async with quorate.AsyncReplicated(Stock, **good) as node:
             with pytest.raises(RuntimeError, match="runs already"):
                 await node.start()
             with pytest.raises(quorate.CannotStart, match=r"cannot be used: .*another process"):
-                await quorate.Replicated(Stock, **good).start()
+                await quorate.AsyncReplicated(Stock, **good).start()
             with pytest.raises(quorate.CannotStart, match=r"cannot start: .*address already in use"):
-                await quorate.Replicated(Stock, **{**good, "data": tmp_path / "other"}).start()
+                await quorate.AsyncReplicated(Stock, **{**good, "data_dir": tmp_path / "other"}).start()
             await node.wait_ready()
         with pytest.raises(quorate.CannotStart, match="made with the protocol raft, these settings say zab"):
-            await quorate.Replicated(Stock, **good, protocol="zab").start()
+            await quorate.AsyncReplicated(Stock, **good, protocol="zab").start()
         with pytest.raises(quorate.CannotStart, match="belongs to cluster 'Stock', not 'Shop'"):
-            await quorate.Replicated(Stock, **good, name="Shop").start()
+            await quorate.AsyncReplicated(Stock, **good, name="Shop").start()
         (tmp_path / "file").write_text("")
         with pytest.raises(quorate.CannotStart, match="cannot be used"):
-            await quorate.Replicated(Stock, **{**good, "data": tmp_path / "file"}).start()
+            await quorate.AsyncReplicated(Stock, **{**good, "data_dir": tmp_path / "file"}).start()
 
     run(twice())
 
@@ -516,9 +518,9 @@ def test_a_snapshot_that_does_not_fit_the_class_is_no_damage(tmp_path: Path, pee
 
     members = dict(enumerate(peers(1)))
 
-    def node_with(machine: type[Stock]) -> quorate.Replicated[Stock]:
-        return quorate.Replicated(
-            machine, node=0, members=members, data=tmp_path, name="shop", snapshot_log_bytes=1 << 18
+    def node_with(machine: type[Stock]) -> quorate.AsyncReplicated[Stock]:
+        return quorate.AsyncReplicated(
+            machine, node=0, members=members, data_dir=tmp_path, name="shop", snapshot_log_bytes=1 << 18
         )
 
     async def shop() -> None:
@@ -562,7 +564,7 @@ def assert_free(*addresses: str) -> None:
 @pytest.mark.parametrize("how", ["cancel", "stop"])
 def test_interrupted_start_releases_ports_and_data(tmp_path: Path, peers: Peers, how: str) -> None:
     peer, admin = peers(2)
-    stock = quorate.Replicated(Stock, node=0, members={0: peer}, data=tmp_path, admin=admin)
+    stock = quorate.AsyncReplicated(Stock, node=0, members={0: peer}, data_dir=tmp_path, admin=admin)
 
     async def interrupt_at_each_step() -> None:
         for steps in itertools.count(1):
@@ -588,7 +590,7 @@ def test_ctrl_c_stops_a_blocking_node_that_is_starting(
     tmp_path: Path, peers: Peers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (peer,) = peers(1)
-    stock = quorate.BlockingReplicated(Stock, node=0, members={0: peer}, data=tmp_path)
+    stock = quorate.Replicated(Stock, node=0, members={0: peer}, data_dir=tmp_path)
     start = Node.start
 
     async def start_slowly(node: Node) -> None:

@@ -43,7 +43,7 @@ class Verdict(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class CheckResult:
     """What a check found out."""
 
     verdict: Verdict
@@ -70,7 +70,7 @@ def check(
     model: Model,
     max_steps: int = DEFAULT_MAX_STEPS,
     progress: Callable[[int, int], None] | None = None,
-) -> Answer:
+) -> CheckResult:
     """Whether the operations could have happened one at a time.
 
     `max_steps` bounds the work, and with it memory (about 100 bytes a step at worst); the same operations take the
@@ -100,10 +100,10 @@ def check(
             undecided.append(key)
         elif not finding.ordered:
             return _invalid(
-                part, _Shrinking(part).run(), Answer(Verdict.INVALID, len(everything), len(parts), steps, key)
+                part, _Shrinking(part).run(), CheckResult(Verdict.INVALID, len(everything), len(parts), steps, key)
             )
     verdict = Verdict.UNDECIDED if undecided else Verdict.VALID
-    return Answer(verdict, len(everything), len(parts), steps, undecided[0] if undecided else None)
+    return CheckResult(verdict, len(everything), len(parts), steps, undecided[0] if undecided else None)
 
 
 def _verify_processes(operations: Sequence[Operation]) -> None:
@@ -372,13 +372,13 @@ class _Shrinking:
         }
 
 
-def _invalid(part: _Part, enough: list[int], answer: Answer) -> Answer:
+def _invalid(part: _Part, enough: list[int], answer: CheckResult) -> CheckResult:
     """Fill in the counterexample, and how far an order of it gets."""
     shown = sorted({*enough, *_origins(part, enough)}, key=lambda number: part.invoked[number])
     unknown = {number: part.actions[number] for number in shown if number in part.unknown}
     known = [number for number in shown if number not in unknown]
     candidates, finding = part.search(known, unknown, Budget(SHRINK_STEPS), foresight=False)
-    return Answer(
+    return CheckResult(
         verdict=answer.verdict,
         operations=answer.operations,
         keys=answer.keys,

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
-class Transaction:
+class RecordedTransaction:
     """One that took effect."""
 
     name: str
@@ -39,7 +39,7 @@ class TwoMakers(ValueError):
     """Two transactions made the same version: one of them is lost."""
 
 
-def find_cycle(transactions: Sequence[Transaction]) -> list[str]:
+def find_cycle(transactions: Sequence[RecordedTransaction]) -> list[str]:
     """A contradiction, as sentences; none where the transactions are strictly serializable.  Raises TwoMakers."""
     before: list[list[tuple[int, str]]] = [[] for _ in transactions]
     """Of each: what must stand before it, and why."""
@@ -49,7 +49,7 @@ def find_cycle(transactions: Sequence[Transaction]) -> list[str]:
     return _cycle(transactions, before)
 
 
-def _order_by_versions(transactions: Sequence[Transaction]) -> Iterator[tuple[int, int, str]]:
+def _order_by_versions(transactions: Sequence[RecordedTransaction]) -> Iterator[tuple[int, int, str]]:
     makers: dict[tuple[str, int], int] = {}
     for number, transaction in enumerate(transactions):
         for made in transaction.made.items():
@@ -70,7 +70,7 @@ def _order_by_versions(transactions: Sequence[Transaction]) -> Iterator[tuple[in
                 yield number, maker, f"saw version {version} of {key}, and the other one made version {version + 1}"
 
 
-def _order_by_time(transactions: Sequence[Transaction], before: list[list[tuple[int, str]]]) -> None:
+def _order_by_time(transactions: Sequence[RecordedTransaction], before: list[list[tuple[int, str]]]) -> None:
     """Moments stand between transactions, as nodes of their own: so there is one edge for each, not for each pair."""
     returned = sorted(
         (each.returned_at, number) for number, each in enumerate(transactions) if each.returned_at is not None
@@ -87,7 +87,7 @@ def _order_by_time(transactions: Sequence[Transaction], before: list[list[tuple[
             before[number].append((first + place - 1, ""))
 
 
-def _cycle(transactions: Sequence[Transaction], before: list[list[tuple[int, str]]]) -> list[str]:
+def _cycle(transactions: Sequence[RecordedTransaction], before: list[list[tuple[int, str]]]) -> list[str]:
     after: list[list[int]] = [[] for _ in before]
     waits_for = [len(edges) for edges in before]
     for number, edges in enumerate(before):

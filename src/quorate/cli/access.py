@@ -103,9 +103,9 @@ def _tls(ca: str | None, cert: str | None, key: str | None) -> ssl.SSLContext:
     """Raises CommandError."""
     import ssl
 
-    from quorate.client.settings import Options, tls_context
+    from quorate.client.settings import ClientOptions, tls_context
 
-    options: Options = {}
+    options: ClientOptions = {}
     if ca:
         options["ca"] = ca
     if cert:

@@ -12,7 +12,7 @@ import click
 
 from quorate.checking.history import HistoryError, Operation, describe, read_json_lines
 from quorate.checking.jepsen import read_jepsen
-from quorate.checking.linearizability import DEFAULT_MAX_STEPS, Answer
+from quorate.checking.linearizability import DEFAULT_MAX_STEPS, CheckResult
 from quorate.checking.linearizability import check as check_history
 from quorate.checking.models import MODELS, Model
 from quorate.cli.tables import render_table
@@ -175,7 +175,7 @@ def _looks_like_json(content: bytes) -> bool:
     return not begin or (begin[:1] == b"{" and begin[1:].lstrip()[:1] in (b'"', b"}", b""))
 
 
-def _print(answer: Answer, model_name: str, taken_s: float) -> None:
+def _print(answer: CheckResult, model_name: str, taken_s: float) -> None:
     keys = f" on {answer.keys:,} keys" if answer.keys > 1 else ""
     click.echo(
         f"{answer.verdict.value}: {answer.operations:,} operations{keys} of a {model_name}, "
@@ -188,7 +188,7 @@ def _print(answer: Answer, model_name: str, taken_s: float) -> None:
         _print_counterexample(answer, where)
 
 
-def _print_counterexample(answer: Answer, where: str) -> None:
+def _print_counterexample(answer: CheckResult, where: str) -> None:
     count = len(answer.counterexample)
     what = "This operation" if count == 1 else f"These {count} operations"
     click.echo(f"\n{what}{where} cannot be put in an order, whatever else happened:\n")

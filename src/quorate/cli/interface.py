@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Protocol
 
-from quorate.client.recipes.line import Place
+from quorate.client.recipes.line import Contender
 from quorate.client.values import Change, Entry
 
 
@@ -19,7 +19,7 @@ class Held(Protocol):
     def on_lost(self, callback: Callable[[], object]) -> None: ...
     async def acquire(self) -> int: ...
     async def release(self) -> None: ...
-    async def holders(self) -> list[Place]: ...
+    async def holders(self) -> list[Contender]: ...
 
 
 class Store(Protocol):

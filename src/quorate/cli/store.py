@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
 
     from quorate.cli.interface import Store
-    from quorate.client.settings import Options
+    from quorate.client.settings import ClientOptions
 
 ENVIRONMENT: Final = "QUORATE_URL"
 ZOOKEEPER: Final = "zookeeper://"
@@ -53,7 +53,7 @@ class Cluster:
 
     url: str | None
     """None: that of `quorate up` on this machine."""
-    options: Options
+    options: ClientOptions
 
     def open(self, *, recipes: bool) -> AbstractAsyncContextManager[Store]:
         """`lock` and `election` work only with `recipes`.  Raises click.BadParameter."""
@@ -66,8 +66,8 @@ class Cluster:
                     raise ValueError("ZooKeeper's service has no users")
                 tls = tls_context(self.options) if self.options else None
                 return AsyncZnodes(self.url, f"{socket.gethostname()}:{os.getpid()}", tls)
-            # AsyncKeys is the AsyncClient without recipes, and imported in three quarters of the time.
-            module, name = ("asynchronous", "AsyncClient") if recipes else ("keys", "AsyncKeys")
+            # AsyncKVClient is the AsyncClient without recipes, and imported in three quarters of the time.
+            module, name = ("asynchronous", "AsyncClient") if recipes else ("keys", "AsyncKVClient")
             client: AbstractAsyncContextManager[Store] = getattr(import_module(f"quorate.client.{module}"), name)(
                 self.url, **self.options
             )
@@ -108,7 +108,7 @@ def cluster_options(command: Command) -> Command:
     def with_cluster(
         url: str | None, ca: str | None, cert: str | None, key_file: str | None, user: str | None, **rest: Any
     ) -> None:
-        options: Options = {}
+        options: ClientOptions = {}
         if ca is not None:
             options["ca"] = ca
         if cert is not None:

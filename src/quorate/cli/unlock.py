@@ -14,8 +14,8 @@ from quorate.cli.store import ZOOKEEPER, Cluster, cluster_options, not_empty, on
 if TYPE_CHECKING:
     from quorate.cli.interface import Store
     from quorate.client.asynchronous import AsyncClient
-    from quorate.client.recipes.holding import AsyncHolding
-    from quorate.client.recipes.line import Place
+    from quorate.client.recipes.holding import AsyncBaseLock
+    from quorate.client.recipes.line import Contender
 
 KINDS: Final = ("lock", "election", "rwlock", "semaphore")
 EPILOG = """\b
@@ -65,7 +65,7 @@ def unlock(cluster: Cluster, name: str, token: int | None, kind: str, yes: bool)
     click.echo(f"released {what}, held by {_describe(holder)}")
 
 
-def _recipe(store: Store, kind: str, name: str) -> AsyncHolding:
+def _recipe(store: Store, kind: str, name: str) -> AsyncBaseLock:
     client = cast("AsyncClient", store)
     if kind == "semaphore":
         # Only its users know a semaphore's limit, so every claim is offered as a holder.
@@ -75,7 +75,7 @@ def _recipe(store: Store, kind: str, name: str) -> AsyncHolding:
     return client.election(name) if kind == "election" else client.lock(name)
 
 
-def _choose(holders: list[Place], token: int | None, what: str) -> Place:
+def _choose(holders: list[Contender], token: int | None, what: str) -> Contender:
     if not holders:
         raise CommandError(f"{what} is not held. For another kind of recipe, use --kind.")
     matching = [holder for holder in holders if token in (None, holder.token)]
@@ -87,6 +87,6 @@ def _choose(holders: list[Place], token: int | None, what: str) -> Place:
     raise CommandError(f"no holder of {what} has token {token}. It is held by {listed}. Nothing was released.")
 
 
-def _describe(holder: Place) -> str:
+def _describe(holder: Contender) -> str:
     owner = one_line(holder.owner.encode(errors="replace")) or "an unnamed client"
     return f"{owner} (token {holder.token})"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from quorate.client.keys import AsyncKeys
+from quorate.client.keys import AsyncKVClient
 from quorate.client.recipes.barrier import AsyncBarrier
 from quorate.client.recipes.config import AsyncConfig
 from quorate.client.recipes.counter import AsyncCounter
@@ -22,7 +22,7 @@ from quorate.client.values import Value
 TTL_S: Final = 10.0
 
 
-class AsyncClient(AsyncKeys):
+class AsyncClient(AsyncKVClient):
     """A client of a cluster, on the running event loop.
 
         async with quorate.AsyncClient("127.0.0.1:2379") as client:

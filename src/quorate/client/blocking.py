@@ -21,8 +21,8 @@ from quorate.client.recipes.queue import Queue
 from quorate.client.recipes.rwlock import ReadWriteLock
 from quorate.client.recipes.semaphore import Semaphore
 from quorate.client.recipes.services import Registration, Service
-from quorate.client.settings import Options, make_settings
-from quorate.client.transaction import Transaction
+from quorate.client.settings import ClientOptions, make_settings
+from quorate.client.transaction import KVTransaction
 from quorate.client.watch import Watch
 
 
@@ -37,7 +37,7 @@ class Client(Face[AsyncClient]):
     parent holds stays the parent's.
     """
 
-    def __init__(self, address: str | Sequence[str] | None = None, **options: Unpack[Options]) -> None:
+    def __init__(self, address: str | Sequence[str] | None = None, **options: Unpack[ClientOptions]) -> None:
         """As `AsyncClient`."""
         self._settings = make_settings(address, options)
         super().__init__(*self._made_anew())
@@ -67,7 +67,7 @@ class Client(Face[AsyncClient]):
     delete_prefix = waits(AsyncClient.delete_prefix)
     scan = iterates(AsyncClient.scan_pages)
     watch = makes(Watch, AsyncClient.watch)
-    transaction = makes(Transaction, AsyncClient.transaction)
+    transaction = makes(KVTransaction, AsyncClient.transaction)
     lease = makes(Lease, AsyncClient.lease)
 
     lock = makes(Lock, AsyncClient.lock)

@@ -27,7 +27,7 @@ P = ParamSpec("P")
 class Face(Generic[A_co]):
     """An asynchronous object, and the portal through which blocking callers reach it."""
 
-    outlives_forks: ClassVar[bool] = True
+    survives_fork: ClassVar[bool] = True
     """False for what begins something that a child process cannot go on with."""
 
     def __init__(self, core: A_co, portal: Portal) -> None:
@@ -38,8 +38,8 @@ class Face(Generic[A_co]):
 
     @property
     def portal(self) -> Portal:
-        """To be asked before `_core`: in a child process both are made anew, unless `outlives_forks` is false."""
-        if not self._portal.is_own and self.outlives_forks:
+        """To be asked before `_core`: in a child process both are made anew, unless `survives_fork` is false."""
+        if not self._portal.is_own and self.survives_fork:
             # Of two threads that come first at the same time, both get what one has made.
             core, portal = vars(self).setdefault(f"_in_process_{os.getpid()}", self._made_anew())
             self._core, self._portal = core, portal

@@ -102,20 +102,20 @@ class Handoff:
     def run(
         self,
         acquire: Callable[[], Coroutine[Any, Any, R]],
-        releaser: Callable[[R], Release],
+        make_releaser: Callable[[R], Release],
         then: Callable[[R], object] = lambda result: None,
     ) -> R:
         """Return the result of `acquire`.  If this method raises, nothing stays acquired.
 
         Args:
             acquire: Runs on the event loop.  It must clean up after itself if it fails or is cancelled.
-            releaser: Called on the event loop with the result, before anything else can run there.
+            make_releaser: Called on the event loop with the result, before anything else can run there.
             then: Called in the caller's thread with the result.
         """
 
         async def supervised() -> R:
             result = await acquire()
-            self._poll(releaser(result))
+            self._poll(make_releaser(result))
             return result
 
         try:

@@ -17,8 +17,8 @@ from quorate.client.messages import (
     RequestOp,
     TxnRequest,
 )
-from quorate.client.settings import Options, Settings, make_settings
-from quorate.client.transaction import AsyncTransaction
+from quorate.client.settings import ClientOptions, Settings, make_settings
+from quorate.client.transaction import AsyncKVTransaction
 from quorate.client.values import Entry, Key, Value, end_of_prefix, key_bytes, value_bytes
 from quorate.client.watch import AsyncWatch
 from quorate.errors import Compacted, Conflict
@@ -28,14 +28,14 @@ PAGE: Final = 1000
 """Keys that one answer to `scan` holds at most."""
 
 
-class AsyncKeys:
+class AsyncKVClient:
     """`AsyncClient` without its recipes, for programs that must start fast.
 
     Every call raises Refused (certainly not done) or OutcomeUnknown (perhaps done; a read: no answer).
     """
 
-    def __init__(self, address: str | Sequence[str] | None = None, **options: Unpack[Options]) -> None:
-        """`options` are in `quorate.client.settings.Options`: certificates, user and password, time limit, name.
+    def __init__(self, address: str | Sequence[str] | None = None, **options: Unpack[ClientOptions]) -> None:
+        """`options` are in `quorate.client.settings.ClientOptions`: certificates, user and password, time limit, name.
 
         Raises ValueError for an address that is none, and OSError where a certificate cannot be read.
         """
@@ -70,7 +70,7 @@ class AsyncKeys:
         Raises Compacted where the revision is too old.
         """
         answer = await self._read(RangeRequest(key=key_bytes(key), revision=revision))
-        return Entry.of(answer.kvs[0]) if answer.kvs else None
+        return Entry.from_key_value(answer.kvs[0]) if answer.kvs else None
 
     async def _read(self, request: RangeRequest) -> RangeResponse:
         try:
@@ -140,7 +140,7 @@ class AsyncKeys:
         while True:
             request = RangeRequest(key=start, range_end=end, limit=PAGE, revision=revision, keys_only=keys_only)
             answer = await self._read(request)
-            yield [Entry.of(item) for item in answer.kvs]
+            yield [Entry.from_key_value(item) for item in answer.kvs]
             if not answer.more:
                 return
             revision = revision or answer.header.revision
@@ -156,9 +156,9 @@ class AsyncKeys:
         """
         return AsyncWatch(self._core, key_bytes(key) if key or not prefix else b"", prefix, revision)
 
-    def transaction(self) -> AsyncTransaction:
-        """Read and change several keys together, or nothing at all: see `AsyncTransaction`."""
-        return AsyncTransaction(self._core)
+    def transaction(self) -> AsyncKVTransaction:
+        """Read and change several keys together, or nothing at all: see `AsyncKVTransaction`."""
+        return AsyncKVTransaction(self._core)
 
     def lease(self, ttl: float) -> AsyncLease:
         """Keys written with it are deleted when its `with` block ends, or `ttl` seconds after this process does."""

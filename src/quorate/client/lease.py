@@ -44,7 +44,7 @@ class AsyncLease:
         if self._session is not None:
             await self._session.close()
 
-    def releaser(self) -> Release:
+    def make_releaser(self) -> Release:
         """Return a function that closes the current lease, unless that has ended meanwhile."""
         session = self._session
         return lambda: session is not None and session.is_live and self._core.tasks.run(session.close())
@@ -80,7 +80,7 @@ class AsyncLease:
 class Lease(Face[AsyncLease]):
     """`AsyncLease` for blocking callers."""
 
-    outlives_forks = False
+    survives_fork = False
 
     open = waits(AsyncLease.open)
     close = waits(AsyncLease.close)
@@ -97,7 +97,7 @@ class Lease(Face[AsyncLease]):
         return self._portal.is_own and self._core.alive
 
     def __enter__(self) -> Self:
-        Handoff(self.portal, current_statement(self)).run(self._core.open, lambda _: self._core.releaser())
+        Handoff(self.portal, current_statement(self)).run(self._core.open, lambda _: self._core.make_releaser())
         return self
 
     @tracked_exit

@@ -20,7 +20,7 @@ import msgspec
 
 from quorate.client.face import Face, iterates, waits
 from quorate.client.portal import Portal
-from quorate.client.settings import Options, seconds_of, tls_context
+from quorate.client.settings import ClientOptions, seconds_of, tls_context
 from quorate.errors import (
     CallFailed,
     ClientClosed,
@@ -135,7 +135,7 @@ class AsyncObjects:
         tls, token = options.get("tls"), options.get("token")
         if tls is None and options.keys() & {"ca", "cert"}:
             files = {name: value for name, value in options.items() if name in ("ca", "cert", "key")}
-            tls = tls_context(cast(Options, files))
+            tls = tls_context(cast(ClientOptions, files))
         self._nodes = [_client_of(url.strip(), tls) for each in urls for url in each.split(",")]
         if not self._nodes:
             raise ValueError(f'no address: expected a URL like "{DEFAULT_ADDRESS}", or several')

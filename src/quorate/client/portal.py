@@ -28,7 +28,7 @@ class Guard(Protocol):
     @property
     def is_lost(self) -> bool: ...
 
-    def loss(self) -> LockLost: ...
+    def lost_error(self) -> LockLost: ...
 
 
 class _Call(Generic[R]):
@@ -91,10 +91,10 @@ class _Thread:
         """What it does now must be done, whatever is lost."""
         self.call: _Call[Any] | None = None
 
-    def loss(self) -> LockLost | None:
+    def lost_error(self) -> LockLost | None:
         if self.is_finishing:
             return None
-        return next((guard.loss() for guard in self.guards if guard.is_lost), None)
+        return next((guard.lost_error() for guard in self.guards if guard.is_lost), None)
 
 
 class _Own:
@@ -149,12 +149,12 @@ class Portal:
         if call.error is None:
             return cast(R, call.result)
         if isinstance(call.error, asyncio.CancelledError):
-            raise thread.loss() or ClientClosed("the client was closed") from None
+            raise thread.lost_error() or ClientClosed("the client was closed") from None
         raise call.error
 
     def _begin(self, thread: _Thread, call: _Call[Any]) -> None:
         # What is lost from now on cancels the call.
-        if thread.guards and (loss := thread.loss()):
+        if thread.guards and (loss := thread.lost_error()):
             raise loss
         self._require_own_process()
         with self._changing:  # `close` comes before, and is noticed, or after, and ends the call

@@ -37,7 +37,7 @@ class Settings:
     wall_clock: Callable[[], float] = time.time
 
 
-class Options(TypedDict, total=False):
+class ClientOptions(TypedDict, total=False):
     """Further arguments of `Client` and `AsyncClient`."""
 
     ca: str | os.PathLike[str]
@@ -60,9 +60,9 @@ class Options(TypedDict, total=False):
     """Seconds since 1970, for the few recipes that need a time of day (delayed jobs, rate limits); `time.time`."""
 
 
-def make_settings(address: str | Sequence[str] | None, options: Options) -> Settings:
+def make_settings(address: str | Sequence[str] | None, options: ClientOptions) -> Settings:
     """Raises ValueError, TypeError, and OSError where a certificate cannot be read."""
-    if unknown := options.keys() - Options.__annotations__.keys():
+    if unknown := options.keys() - ClientOptions.__annotations__.keys():
         raise TypeError(f"unknown arguments: {', '.join(sorted(unknown))}")
     tls = options.get("tls")
     user, password = options.get("user", ""), options.get("password", "")
@@ -96,9 +96,9 @@ def make_settings(address: str | Sequence[str] | None, options: Options) -> Sett
     )
 
 
-def _files_of_environment() -> Options:
+def _files_of_environment() -> ClientOptions:
     """The certificates that the command line uses, too."""
-    files: Options = {}
+    files: ClientOptions = {}
     if ca := os.environ.get("QUORATE_CA"):
         files["ca"] = ca
     if cert := os.environ.get("QUORATE_CERT"):
@@ -125,7 +125,7 @@ def _with_port(endpoint: str) -> str:
     return f"{host}:{port}"
 
 
-def tls_context(options: Options) -> ssl.SSLContext:
+def tls_context(options: ClientOptions) -> ssl.SSLContext:
     """Return a client context that follows changes to the `ca`, `cert` and `key` files.
 
     Raises:

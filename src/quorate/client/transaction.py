@@ -16,12 +16,12 @@ from quorate.errors import Conflict, LockLost
 class Held(Protocol):
     """A lock, as far as transactions need it."""
 
-    def claim_key(self) -> bytes: ...
+    def lock_key(self) -> bytes: ...
 
-    def loss(self) -> LockLost: ...
+    def lost_error(self) -> LockLost: ...
 
 
-class AsyncTransaction:
+class AsyncKVTransaction:
     """What is read in the block must be unchanged when it ends; then all that was written there is done at once.
 
         async with client.transaction() as t:
@@ -48,7 +48,7 @@ class AsyncTransaction:
         data = key_bytes(key)
         if data not in self._read:
             answer = await self._core.etcd.read(self._core.etcd.range, RangeRequest(key=data))
-            self._expect(data, Entry.of(answer.kvs[0]) if answer.kvs else None)
+            self._expect(data, Entry.from_key_value(answer.kvs[0]) if answer.kvs else None)
         return self._read[data]
 
     def _expect(self, key: bytes, entry: Entry | None) -> None:
@@ -66,7 +66,7 @@ class AsyncTransaction:
         if isinstance(what, Entry):
             self._expect(key_bytes(what.key), what)
         else:
-            self._held[what.claim_key()] = what
+            self._held[what.lock_key()] = what
 
     def require_missing(self, key: Key) -> None:
         """There must be no such key."""
@@ -106,23 +106,23 @@ class AsyncTransaction:
         if not answer.succeeded:
             for held, response in zip(self._held.values(), answer.responses, strict=True):
                 if not response.response_range.count:
-                    raise held.loss()
+                    raise held.lost_error()
             keys = ", ".join(repr(key_text(key)) for key in self._read)
             raise Conflict(f"nothing was changed: {keys} changed meanwhile")
         self.revision = answer.header.revision
 
 
-class Transaction(Face[AsyncTransaction]):
-    """`AsyncTransaction` for blocking callers: `with client.transaction() as t`."""
+class KVTransaction(Face[AsyncKVTransaction]):
+    """`AsyncKVTransaction` for blocking callers: `with client.transaction() as t`."""
 
-    outlives_forks = False
+    survives_fork = False
 
-    get = waits(AsyncTransaction.get)
-    require = calls(AsyncTransaction.require)
-    require_missing = calls(AsyncTransaction.require_missing)
-    put = calls(AsyncTransaction.put)
-    delete = calls(AsyncTransaction.delete)
-    commit = waits(AsyncTransaction.commit)
+    get = waits(AsyncKVTransaction.get)
+    require = calls(AsyncKVTransaction.require)
+    require_missing = calls(AsyncKVTransaction.require_missing)
+    put = calls(AsyncKVTransaction.put)
+    delete = calls(AsyncKVTransaction.delete)
+    commit = waits(AsyncKVTransaction.commit)
 
     @property
     def revision(self) -> int:

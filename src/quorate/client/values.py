@@ -50,14 +50,14 @@ class Entry:
     value: bytes
     revision: int
     """Of its last change.  Revisions count the changes of the whole store, so they order those of different keys."""
-    created_revision: int
+    create_revision: int
     version: int
     """How often it was written since it was created, from 1."""
     lease: int
     """The lease with which it ends; 0 for none."""
 
     @classmethod
-    def of(cls, item: KeyValue) -> Entry:
+    def from_key_value(cls, item: KeyValue) -> Entry:
         return cls(key_text(item.key), item.value, item.mod_revision, item.create_revision, item.version, item.lease)
 
     @property

@@ -67,7 +67,7 @@ class AsyncWatch:
         while not self._events:
             await self._receive()
         event = self._events.popleft()
-        entry = None if event.type == Event.DELETE else Entry.of(event.kv)
+        entry = None if event.type == Event.DELETE else Entry.from_key_value(event.kv)
         return Change(key_text(event.kv.key), entry, event.kv.mod_revision)
 
     async def _receive(self) -> None:
@@ -87,7 +87,7 @@ class AsyncWatch:
 class Watch(Face[AsyncWatch]):
     """`AsyncWatch` for blocking callers: `for change in client.watch(key)`."""
 
-    outlives_forks = False
+    survives_fork = False
 
     close = waits(AsyncWatch.close)
     _open = waits(AsyncWatch.open)

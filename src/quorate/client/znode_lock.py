@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from quorate.client.recipes.election import Leader
-from quorate.client.recipes.line import Place
+from quorate.client.recipes.line import Contender
 from quorate.client.session import CLOCK_MARGIN
 from quorate.client.wait_limit import has_passed, wait_limit
 from quorate.client.zookeeper import State, ZooKeeperClient
@@ -51,7 +51,7 @@ async def make_path(client: ZooKeeperClient, path: str) -> None:
 class AsyncZnodeLock:
     """Held once.  `client` is its own: the lock lasts as long as the client's session.
 
-    Its methods are those of `AsyncHolding`.
+    Its methods are those of `AsyncBaseLock`.
     """
 
     def __init__(self, client: ZooKeeperClient, path: str, owner: str, timeout: float | None) -> None:
@@ -181,18 +181,18 @@ class AsyncZnodeLock:
         self.token = 0
         await self._client.close()
 
-    async def holders(self) -> list[Place]:
+    async def holders(self) -> list[Contender]:
         return (await self._places())[:1]
 
-    async def waiting(self) -> list[Place]:
+    async def waiters(self) -> list[Contender]:
         return (await self._places())[1:]
 
-    async def _places(self) -> list[Place]:
+    async def _places(self) -> list[Contender]:
         places = []
         for name in await self._line():
             with contextlib.suppress(NoNode):
                 data, stat = await self._client.get(f"{self._path}/{name}")
-                places.append(Place(stat.czxid, data.decode(errors="replace")))
+                places.append(Contender(stat.czxid, data.decode(errors="replace")))
         return places
 
 

@@ -85,7 +85,7 @@ class AsyncZnodes:
             self._key(path),
             data,
             revision=stat.mzxid,
-            created_revision=stat.czxid,
+            create_revision=stat.czxid,
             version=stat.version + 1,
             lease=stat.ephemeral_owner,
             changed_at=stat.mtime / 1000,

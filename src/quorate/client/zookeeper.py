@@ -73,7 +73,7 @@ class State(enum.Enum):
     CLOSED = "closed"
 
 
-class Transaction:
+class ZooKeeperTransaction:
     """Operations for one `multi`, in order.  Paths are text, as everywhere in the client."""
 
     def __init__(self) -> None:
@@ -87,19 +87,19 @@ class Transaction:
         ephemeral: bool = False,
         sequential: bool = False,
         acl: Sequence[AccessRule] = ANYONE,
-    ) -> Transaction:
+    ) -> ZooKeeperTransaction:
         self.items.append(Create(path.encode(), data, tuple(acl), _flags(ephemeral, sequential)))
         return self
 
-    def delete(self, path: str, version: int = -1) -> Transaction:
+    def delete(self, path: str, version: int = -1) -> ZooKeeperTransaction:
         self.items.append(Delete(path.encode(), version))
         return self
 
-    def set(self, path: str, data: bytes, version: int = -1) -> Transaction:
+    def set(self, path: str, data: bytes, version: int = -1) -> ZooKeeperTransaction:
         self.items.append(SetData(path.encode(), data, version))
         return self
 
-    def check(self, path: str, version: int) -> Transaction:
+    def check(self, path: str, version: int) -> ZooKeeperTransaction:
         self.items.append(Check(path.encode(), version))
         return self
 
@@ -298,7 +298,7 @@ class ZooKeeperClient:
         """Afterwards reads see everything that was committed anywhere before this call."""
         await self._call(Op.SYNC, pack_buffer(path.encode()), f"sync {path}")
 
-    async def multi(self, transaction: Transaction) -> list[MultiResult]:
+    async def multi(self, transaction: ZooKeeperTransaction) -> list[MultiResult]:
         """Do all of it, or raise MultiFailed and do nothing."""
         body = await self._call(Op.MULTI, pack_multi(tuple(transaction.items)), "multi")
         results = read_multi_results(Reader(body))

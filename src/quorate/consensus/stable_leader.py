@@ -91,7 +91,7 @@ class StableLeader(Generic[CoreT, ProgressT]):
         if core.now_ms < self.heartbeat_ms:
             return True
         self._heard_ms[core.node_id] = core.now_ms
-        if core.now_ms - core.quorum.phase_2.greatest_held(self._heard_ms) >= core.timing.election_timeout_ms:
+        if core.now_ms - core.quorum.phase_2.highest_quorum_value(self._heard_ms) >= core.timing.election_timeout_ms:
             return False
         if self.transfer is not None and core.now_ms >= self.transfer.deadline_ms:
             self.transfer = None
@@ -137,7 +137,7 @@ class StableLeader(Generic[CoreT, ProgressT]):
         """A phase 2 quorum meets every phase 1 quorum: who answered a round had elected nobody else when it began."""
         core, rounds = self.core, self.rounds
         former_ms = rounds.contact_ms
-        passed = rounds.confirm(core.quorum.phase_2.greatest_held(self._answered_rounds))
+        passed = rounds.confirm(core.quorum.phase_2.highest_quorum_value(self._answered_rounds))
         if rounds.contact_ms is not None and rounds.contact_ms != former_ms:
             core.timing.measured(core.now_ms - rounds.contact_ms)
         for barrier, position in passed:

@@ -39,7 +39,7 @@ class ClientWorld:
         """What the run exercised, by name: count what your test wants to be sure of."""
         self.shared = workload.shared
         """All clients of a run share this dict, empty at first: for what is outside of the cluster, as a database."""
-        self.progressed = 0
+        self.progress_count = 0
         """How often there was progress."""
         self._workload = workload
         self._machine = machine
@@ -53,14 +53,14 @@ class ClientWorld:
     def stopping(self) -> bool:
         """The client should come to its end."""
         most = self._workload.plan.max_operations
-        return self._workload.stopping or (most is not None and self.progressed >= most)
+        return self._workload.stopping or (most is not None and self.progress_count >= most)
 
     def progress(self) -> None:
         """The client has come on.  An operation that was recorded as done says so by itself.
 
         When all faults are over, every client that has not ended must come on, or the run fails.
         """
-        self.progressed += 1
+        self.progress_count += 1
 
     def now_s(self) -> float:
         """True time in seconds from the start of the run, the same on all machines: no real client has that."""
@@ -76,11 +76,11 @@ class ClientWorld:
         # All other machines go on until then, and this task is the first to go on here.
         await asyncio.sleep(0)
 
-    def violated(self, check: str, text: str) -> None:
+    def fail(self, check: str, text: str) -> None:
         """Something that must never happen has happened: the run ends with it, now."""
         self._workload.violated(Violation(check, text, self._machine.name, self.now_s()))
 
-    def begin_anew(self, machine: Machine) -> None:
+    def restart(self, machine: Machine) -> None:
         """The client was killed, and is started again."""
         self._machine = self.history.machine = machine
 
@@ -168,7 +168,7 @@ class ScenarioWorkload:
         if world is None:
             world = self._worlds[number] = ClientWorld(self, number, machine)
         else:
-            world.begin_anew(machine)
+            world.restart(machine)
         task = self._running[number] = self._simulation.start(machine, client(world), "client")
         task.add_done_callback(lambda ended: self._ended(number, ended))
 
@@ -192,14 +192,14 @@ class ScenarioWorkload:
             self._simulation.after(0.0, self._begin, self.plan.clients, self._scenario.finish)
 
     def completed(self) -> int:
-        return sum(world.progressed for world in self._worlds.values())
+        return sum(world.progress_count for world in self._worlds.values())
 
     def demand_progress(self) -> None:
-        self._progressed_before = {number: self._worlds[number].progressed for number in self._running}
+        self._progressed_before = {number: self._worlds[number].progress_count for number in self._running}
 
     def is_content(self) -> bool:
         before = self._progressed_before
-        return all(self._worlds[number].progressed > before.get(number, 0) for number in self._running)
+        return all(self._worlds[number].progress_count > before.get(number, 0) for number in self._running)
 
     def stop(self) -> None:
         self.stopping = True

@@ -11,7 +11,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 from quorate.errors import NodeStopped
 from quorate.net.background_loop import new_background_loop
 from quorate.statemachine.machine import StateMachine
-from quorate.statemachine.replicated import Replicated
+from quorate.statemachine.replicated import AsyncReplicated
 
 M = TypeVar("M", bound=StateMachine)
 R = TypeVar("R")
@@ -19,25 +19,25 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 
-class BlockingReplicated(Generic[M]):
-    """`Replicated`, each call of which waits for its end; any thread may call.
+class Replicated(Generic[M]):
+    """`AsyncReplicated`, each call of which waits for its end; any thread may call.
 
-        with quorate.BlockingReplicated(Stock, node=0, members={0: "10.0.0.1:7000", ...}, data="folder") as stock:
+        with quorate.Replicated(Stock, node=0, members={0: "10.0.0.1:7000", ...}, data_dir="folder") as stock:
             stock.submit(Stock.add, "apples", 3)
 
-    The machine's methods run in the node's own thread.  Raises as `Replicated` does.
+    The machine's methods run in the node's own thread.  Raises as `AsyncReplicated` does.
     """
 
-    def __init__(self, create: Callable[[], M], **settings: Any) -> None:
-        """`settings` as of `Replicated`."""
-        self._node = Replicated(create, **settings)
+    def __init__(self, factory: Callable[[], M], **settings: Any) -> None:
+        """`settings` as of `AsyncReplicated`."""
+        self._node = AsyncReplicated(factory, **settings)
         self._loop: asyncio.AbstractEventLoop | None = None
         """None while no call is taken."""
         self._taking = threading.Lock()
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
-        """As `Replicated.start`.  Ctrl-C aborts the start and stops the node."""
+        """As `AsyncReplicated.start`.  Ctrl-C aborts the start and stops the node."""
         if self._thread is not None:
             raise RuntimeError("the node runs already")
         loop = self._loop = new_background_loop()
@@ -50,7 +50,7 @@ class BlockingReplicated(Generic[M]):
             raise
 
     def stop(self) -> None:
-        """As `Replicated.stop`."""
+        """As `AsyncReplicated.stop`."""
         if self._thread is not None:
             try:
                 self._wait(self._node.stop())
@@ -78,20 +78,20 @@ class BlockingReplicated(Generic[M]):
         self.stop()
 
     def submit(self, command: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """As `Replicated.submit`."""
+        """As `AsyncReplicated.submit`."""
         return self._wait(self._node.submit(command, *args, **kwargs))
 
-    def query(self, question: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """As `Replicated.query`."""
-        return self._wait(self._node.query(question, *args, **kwargs))
+    def query(self, function: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """As `AsyncReplicated.query`."""
+        return self._wait(self._node.query(function, *args, **kwargs))
 
-    def wait_ready(self, limit_s: float | None = None) -> None:
-        """As `Replicated.wait_ready`.  Raises TimeoutError."""
-        self._wait(asyncio.wait_for(self._node.wait_ready(), limit_s))
+    def wait_ready(self, timeout: float | None = None) -> None:
+        """As `AsyncReplicated.wait_ready`.  Raises TimeoutError."""
+        self._wait(asyncio.wait_for(self._node.wait_ready(), timeout))
 
     @property
     def leader(self) -> int | None:
-        """As `Replicated.leader`."""
+        """As `AsyncReplicated.leader`."""
         return self._node.leader
 
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:

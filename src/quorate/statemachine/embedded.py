@@ -11,24 +11,29 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from quorate.statemachine.machine import StateMachine
-from quorate.statemachine.replicated import Replicated
+from quorate.statemachine.replicated import AsyncReplicated
 
 M = TypeVar("M", bound=StateMachine)
 
 
 @asynccontextmanager
 async def embedded_cluster(
-    create: Callable[[], M], nodes: int = 3, protocol: str = "raft", **settings: Any
-) -> AsyncIterator[list[Replicated[M]]]:
-    """Nodes that talk over loopback, ready; their folders are gone at the end.  `settings` as of `Replicated`.
+    factory: Callable[[], M], nodes: int = 3, protocol: str = "raft", **settings: Any
+) -> AsyncIterator[list[AsyncReplicated[M]]]:
+    """Nodes that talk over loopback, ready; their folders are gone at the end.  `settings` as of `AsyncReplicated`.
 
-    Each may be stopped and started again.  Raises what `Replicated` and its `start` raise.
+    Each may be stopped and started again.  Raises what `AsyncReplicated` and its `start` raise.
     """
     with tempfile.TemporaryDirectory(prefix="quorate-") as folder, loopback_ports(nodes) as ports:
         members = {node: f"127.0.0.1:{port}" for node, port in enumerate(ports)}
         cluster = [
-            Replicated(
-                create, node=node, members=members, data=Path(folder, f"node-{node}"), protocol=protocol, **settings
+            AsyncReplicated(
+                factory,
+                node=node,
+                members=members,
+                data_dir=Path(folder, f"node-{node}"),
+                protocol=protocol,
+                **settings,
             )
             for node in members
         ]

@@ -16,8 +16,8 @@ P = ParamSpec("P")
 Consistency: TypeAlias = Literal["strong", "session", "eventual"]
 
 
-class Reads(Generic[M]):
-    """One reader's queries on one node: `Replicated.reads` makes it."""
+class StateMachineReader(Generic[M]):
+    """One reader's queries on one node: `AsyncReplicated.reader` makes it."""
 
     def __init__(
         self,
@@ -35,9 +35,9 @@ class Reads(Generic[M]):
         self.age: float | None = None
         """Seconds: the last answer has all that was done anywhere so long before it was asked for.  None: unknown."""
 
-    async def query(self, question: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Ask the node's machine.  Raises what `Replicated.query` raises."""
+    async def query(self, function: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Ask the node's machine.  Raises what `AsyncReplicated.query` raises."""
         machine, reading = await self._read(Freshness(self._level, self._max_age_ms, self.token))
         self.token = max(self.token, reading.token)
         self.age = None if reading.age_ms is None else reading.age_ms / 1000
-        return ask(machine, question, *args, **kwargs)  # type: ignore[no-any-return]
+        return ask(machine, function, *args, **kwargs)  # type: ignore[no-any-return]

@@ -42,7 +42,7 @@ from quorate.node.repair import DAMAGED, start_node
 from quorate.services.interface import DoorConfig, Freshness, Group, Reading, Service
 from quorate.statemachine.door import CallerDoor
 from quorate.statemachine.machine import StateMachine
-from quorate.statemachine.reads import Consistency, Reads
+from quorate.statemachine.reads import Consistency, StateMachineReader
 from quorate.statemachine.store import Definition, Store, ask
 from quorate.storage.identity import IdentityMismatch
 from quorate.storage.log_errors import LogSyncFailed
@@ -64,13 +64,13 @@ _CANNOT_START: Final = (*DAMAGED, IdentityMismatch, UnknownFormat, LogSyncFailed
 _NOBODY: Final = Leadership(Role.FOLLOWER, None, 0)
 
 
-class Replicated(Generic[M]):
-    """One node of a cluster that replicates the class which `create` makes.
+class AsyncReplicated(Generic[M]):
+    """One node of a cluster that replicates the class which `factory` makes.
 
-        async with quorate.Replicated(Stock, node=0, members={0: "10.0.0.1:7000", ...}, data="folder") as stock:
+        async with quorate.AsyncReplicated(Stock, node=0, members={0: "10.0.0.1:7000", ...}, data_dir="data") as stock:
             await stock.submit(Stock.add, "apples", 3)
 
-    `members` maps every node's id to its peer address, "host:port".  `data` is this node's folder.  `protocol` is
+    `members` maps every node's id to its peer address, "host:port".  `data_dir` is this node's folder.  `protocol` is
     "raft", "paxos" or "zab", for good.  `name` is the cluster's, by default the class's.  `join` for a node that is
     added to a cluster that serves.  `admin`, "host:port", is where `quorate status` and `quorate member` reach this
     node.  Sizes are in bytes, times in milliseconds.
@@ -84,11 +84,11 @@ class Replicated(Generic[M]):
 
     def __init__(
         self,
-        create: Callable[[], M],
+        factory: Callable[[], M],
         *,
         node: int,
         members: Mapping[int, str],
-        data: str | os.PathLike[str],
+        data_dir: str | os.PathLike[str],
         protocol: str = "raft",
         name: str = "",
         join: bool = False,
@@ -100,7 +100,7 @@ class Replicated(Generic[M]):
         max_command_bytes: int = 1 << 20,
         snapshot_log_bytes: int = 64 << 20,
     ) -> None:
-        self._definition = Definition(create)
+        self._definition = Definition(factory)
         if protocol not in PROTOCOLS:
             raise CannotStart(f"protocol {protocol!r}: there are {', '.join(PROTOCOLS)}")
         for setting, value, least in (
@@ -125,7 +125,7 @@ class Replicated(Generic[M]):
         self._config = NodeConfig(
             name,
             node,
-            Path(data).absolute(),
+            Path(data_dir).absolute(),
             addresses,
             ListenConfig(addresses[node], NO_ADDRESS if admin is None else _address("admin", admin)),
             protocol,
@@ -288,22 +288,24 @@ class Replicated(Generic[M]):
             raise error
         return result
 
-    async def query(self, question: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def query(self, function: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Ask this node's machine once it has applied all that was answered anywhere before this call: linearizable.
 
-        `question` must change nothing, so it may not call commands: InvalidCommand.  Raises Refused where nobody could
-        vouch for what is current, NodeStopped, and what `question` raises.
+        `function` must change nothing, so it may not call commands: InvalidCommand.  Raises Refused where nobody could
+        vouch for what is current, NodeStopped, and what `function` raises.
         """
         machine, _ = await self._read(Freshness())
-        return ask(machine, question, *args, **kwargs)  # type: ignore[no-any-return]
+        return ask(machine, function, *args, **kwargs)  # type: ignore[no-any-return]
 
-    def reads(self, consistency: Consistency = "strong", *, max_age: float | None = None, token: int = 0) -> Reads[M]:
+    def reader(
+        self, consistency: Consistency = "strong", *, max_age: float | None = None, token: int = 0
+    ) -> StateMachineReader[M]:
         """Queries that may be older, and are answered without a word to other nodes, most of them.
 
         With `max_age` an answer may be so many seconds old.  "session" has all that the reader has seen, at another
         node too, if its `token` is handed on; "eventual" is what the node has.  Raises ValueError for other words.
         """
-        return Reads(self._read, consistency, max_age, token)
+        return StateMachineReader(self._read, consistency, max_age, token)
 
     async def _read(self, freshness: Freshness) -> tuple[M, Reading]:
         """The machine, as fresh as that until the caller waits again.  Raises what `query` raises."""
@@ -320,19 +322,19 @@ class Replicated(Generic[M]):
 
     @property
     def token(self) -> int:
-        """For `reads`: whoever hands it on sees at every node what this one has applied by now.  Raises NodeStopped."""
+        """A session token for `reader`, covering everything that this node has applied.  Raises NodeStopped."""
         self._check_runs()
         return 0 if self._door is None else self._door.group.token()
 
-    def query_local(self, question: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def query_local(self, function: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Ask this node's machine as it is: what it says was true, perhaps long ago.
 
-        Raises NodeStopped, Refused where this node belongs to no cluster yet, and what `question` raises.
+        Raises NodeStopped, Refused where this node belongs to no cluster yet, and what `function` raises.
         """
         self._check_runs()
         if self._store is None:
             raise Refused(f"not read: {self._waiting_for()}")
-        return ask(self._store.machine, question, *args, **kwargs)  # type: ignore[no-any-return]
+        return ask(self._store.machine, function, *args, **kwargs)  # type: ignore[no-any-return]
 
     async def _joined(self, until_s: float) -> CallerDoor:
         """The door, once there is one.  Raises Refused where there is none by then, and NodeStopped."""
@@ -362,11 +364,11 @@ class Replicated(Generic[M]):
         return self.leadership.leader
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """This node leads, and is ready to."""
         return self.leadership.role is Role.LEADER and self.leadership.ready
 
-    async def leaderships(self) -> AsyncIterator[Leadership]:
+    async def leadership_changes(self) -> AsyncIterator[Leadership]:
         """The present leadership and every later one; only the last where several came.  Ends with the node.
 
         Raises NodeStopped where the node fails.

@@ -49,7 +49,7 @@ class Server:
         with quorate.Server() as server:
             client = quorate.Client(server.address)
 
-    The data is in memory, or in a folder where `data` names one, which one server at a time can use.  Ports that are
+    The data is in memory, or in the directory `data_dir`, which only one server at a time can use.  Ports that are
     left at 0 are free ones.  It listens on 127.0.0.1 only.
 
     The server has an event loop in a thread of its own: blocking and asynchronous programs can use it, and any thread
@@ -59,7 +59,7 @@ class Server:
 
     def __init__(
         self,
-        data: str | os.PathLike[str] | None = None,
+        data_dir: str | os.PathLike[str] | None = None,
         *,
         port: int = 0,
         zookeeper_port: int = 0,
@@ -71,7 +71,7 @@ class Server:
         """
         self._code = Code(objects) if objects else None
         self._objects = Address(HOST, 0)
-        self._folder = None if data is None else Path(data).absolute()
+        self._folder = None if data_dir is None else Path(data_dir).absolute()
         self._disk: MemoryDisk | RealDisk = MemoryDisk()
         self._etcd = Address(HOST, port)
         self._zookeeper = Address(HOST, zookeeper_port)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from quorate.client.zookeeper import State, Transaction, ZooKeeperClient
+from quorate.client.zookeeper import State, ZooKeeperClient, ZooKeeperTransaction
 from quorate.client.zookeeper_errors import (
     BadVersion,
     ClientClosed,
@@ -65,7 +65,7 @@ def test_every_call(run: Callable[[Callable[[], Coroutine[Any, Any, None]]], Non
             assert (await client.get_acl("/a"))[0] == (rule,)
             await client.sync("/a")
             results = await client.multi(
-                Transaction().check("/a", 1).create("/b", b"").set("/b", b"x").delete("/a/e", 0)
+                ZooKeeperTransaction().check("/a", 1).create("/b", b"").set("/b", b"x").delete("/a/e", 0)
             )
             assert [result.path for result in results] == [None, b"/b", None, None]
             await client.delete("/b")
@@ -91,7 +91,7 @@ def test_errors_are_typed() -> None:
             with pytest.raises(InvalidACL):
                 await client.create("/x", acl=[])
             with pytest.raises(MultiFailed) as failure:
-                await client.multi(Transaction().create("/m").delete("/none").create("/n"))
+                await client.multi(ZooKeeperTransaction().create("/m").delete("/none").create("/n"))
             assert (failure.value.failed_index, failure.value.code) == (1, -101)
             assert await client.exists("/m") is None
 

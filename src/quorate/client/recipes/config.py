@@ -92,7 +92,7 @@ class _Source:
         self.is_read = True
         self.error = None
         for user in [*self.users.values()]:
-            user.take(settings)
+            user.apply_update(settings)
         self._tell()
 
     def _tell(self) -> None:
@@ -160,9 +160,9 @@ class AsyncConfig(_Current):
             LOG.warning("config %r: the cluster does not answer, so the default counts until it does", self._name)
         if self._settings is None:
             self._settings = self._default
-            self.take(source.settings)
+            self.apply_update(source.settings)
 
-    def take(self, settings: Settings) -> None:
+    def apply_update(self, settings: Settings) -> None:
         """What the cluster holds now."""
         new = MappingProxyType({**self._default, **settings})
         if new == self._settings:

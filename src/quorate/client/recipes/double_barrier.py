@@ -30,7 +30,7 @@ from quorate.client.face import waits
 from quorate.client.follow import Keys, follow, follow_until
 from quorate.client.messages import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
 from quorate.client.once import SessionEnded
-from quorate.client.recipes.holding import AsyncHolding, Holding
+from quorate.client.recipes.holding import AsyncBaseLock, BaseLock
 from quorate.client.recipes.line import Claim, line_of, oldest_first
 from quorate.client.session import Session
 from quorate.client.values import key_text, value_bytes
@@ -112,7 +112,7 @@ def members_of(round_: KeyValue | None, line: bytes) -> frozenset[bytes]:
     return frozenset(line + name.encode() for name in json.loads(round_.value)) if round_ else frozenset()
 
 
-class AsyncDoubleBarrier(AsyncHolding):
+class AsyncDoubleBarrier(AsyncBaseLock):
     """Made by `client.double_barrier`.  Its `async with` block begins and ends together with those of the others.
 
     An error ends the block at once, and the others do not wait for it.
@@ -133,7 +133,7 @@ class AsyncDoubleBarrier(AsyncHolding):
         claims = [item for item in line if item.key != self._line + ROUND]
         return [item for item in claims if item.key in members], [item for item in claims if item.key not in members]
 
-    enter = AsyncHolding.acquire
+    enter = AsyncBaseLock.acquire
 
     async def leave(self, timeout: float | None = None) -> None:
         """Leave the round, and wait until the others have, `timeout` seconds at most (by default as for entering).
@@ -159,7 +159,7 @@ class AsyncDoubleBarrier(AsyncHolding):
             raise NotAcquired(f"double barrier {self._name!r}: others had not left after {timeout_s:g} s") from None
 
 
-class DoubleBarrier(Holding[AsyncDoubleBarrier]):
+class DoubleBarrier(BaseLock[AsyncDoubleBarrier]):
     """Made by `client.double_barrier`.  Its `with` block begins and ends together with those of the others."""
 
     leave = waits(AsyncDoubleBarrier.leave)

@@ -30,7 +30,7 @@ from quorate.client.core import Core
 from quorate.client.face import follows, waits
 from quorate.client.follow import follow
 from quorate.client.messages import KeyValue
-from quorate.client.recipes.holding import AsyncHolding, Holding
+from quorate.client.recipes.holding import AsyncBaseLock, BaseLock
 from quorate.client.recipes.line import line_of, oldest_first
 from quorate.client.values import Value, key_text, value_bytes
 from quorate.errors import LeadershipLost
@@ -46,14 +46,14 @@ class Leader:
     """What the leader said when it stood, for example its address; by default its client's name."""
 
     @classmethod
-    def of(cls, claim: KeyValue) -> Leader:
+    def from_key_value(cls, claim: KeyValue) -> Leader:
         return cls(claim.create_revision, key_text(claim.value))
 
 
-class AsyncElection(AsyncHolding):
+class AsyncElection(AsyncBaseLock):
     """Made by `client.election`.  In its `async with` block this client leads."""
 
-    lost_error = LeadershipLost
+    lost_error_type = LeadershipLost
 
     def __init__(self, core: Core, name: str, value: Value, ttl: float, timeout: float | None) -> None:
         claim = b"" if value is None else value_bytes(value)
@@ -62,7 +62,7 @@ class AsyncElection(AsyncHolding):
     async def leader(self) -> Leader | None:
         """Who leads now, if anybody does.  Raises Refused, OutcomeUnknown."""
         answer = await self._core.etcd.read(self._core.etcd.range, oldest_first(self._line, 1, with_values=True))
-        return Leader.of(answer.kvs[0]) if answer.kvs else None
+        return Leader.from_key_value(answer.kvs[0]) if answer.kvs else None
 
     async def observe(self) -> AsyncGenerator[Leader, None]:
         """The present leader and each later one, without standing.
@@ -72,13 +72,13 @@ class AsyncElection(AsyncHolding):
         last: Leader | None = None
         async for candidates in follow(self._core.etcd, self._line):
             if candidates:
-                leader = Leader.of(min(candidates.values(), key=lambda claim: claim.create_revision))
+                leader = Leader.from_key_value(min(candidates.values(), key=lambda claim: claim.create_revision))
                 if leader != last:
                     last = leader
                     yield leader
 
 
-class Election(Holding[AsyncElection]):
+class Election(BaseLock[AsyncElection]):
     """Made by `client.election`.  In its `with` block this client leads."""
 
     leader = waits(AsyncElection.leader)

@@ -20,7 +20,7 @@ from quorate.client.handoff import Handoff, Release, Statement, current_statemen
 from quorate.client.interrupt import Interruptible
 from quorate.client.messages import KeyValue
 from quorate.client.once import SessionEnded
-from quorate.client.recipes.line import Claim, Place, oldest_first, revoke_claim
+from quorate.client.recipes.line import Claim, Contender, oldest_first, revoke_claim
 from quorate.client.session import Session
 from quorate.client.tasks import plain
 from quorate.client.values import key_text
@@ -31,10 +31,10 @@ RELEASE_LIMIT_S: Final = 2.0
 """Then the claim is given up behind the caller's back."""
 
 
-class AsyncHolding:
+class AsyncBaseLock:
     """One claim at a time: to acquire it again while it is held is to wait for the release, as with `asyncio.Lock`."""
 
-    lost_error: ClassVar[type[LockLost]] = LockLost
+    lost_error_type: ClassVar[type[LockLost]] = LockLost
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class AsyncHolding:
         self._claim: Claim | None = None
         self._subscriptions: list[Callable[[], object]] = []
         """Each cancels one notification about the loss of the claim."""
-        self._block = Interruptible(self.loss)
+        self._block = Interruptible(self.lost_error)
         self.in_block: Callable[[], None] = self._block.interrupt
         """Called when this is lost, before `on_lost`'s callbacks: it ends what the block is doing."""
         self._callbacks: list[Callable[[], object]] = []
@@ -95,7 +95,7 @@ class AsyncHolding:
             raise RuntimeError(f"{self._what} is not acquired")
         return self._claim.token
 
-    def claim_key(self) -> bytes:
+    def lock_key(self) -> bytes:
         """The key that is there while this is held.  Raises RuntimeError where nothing is held."""
         if self._claim is None:
             raise RuntimeError(f"{self._what} is not acquired")
@@ -189,7 +189,7 @@ class AsyncHolding:
         if self._claim is None:
             raise RuntimeError(f"{self._what} is not acquired")
         if not await self._leave():
-            raise self.loss()
+            raise self.lost_error()
 
     async def _leave(self) -> bool:
         """Release the claim, and return whether it was held until now."""
@@ -207,7 +207,7 @@ class AsyncHolding:
         self._turn.release()
         return claim.session.run(claim.leave())
 
-    def releaser(self, before: Callable[[], object] = lambda: None) -> Release:
+    def make_releaser(self, before: Callable[[], object] = lambda: None) -> Release:
         """Return a function that calls `before` and releases the current claim, unless that was released meanwhile."""
         claim = self._claim
 
@@ -220,8 +220,8 @@ class AsyncHolding:
 
     # --- losing it ---------------------------------------------------------------------------
 
-    def loss(self) -> LockLost:
-        return self.lost_error(f"{self._what} was lost: another client may have it now")
+    def lost_error(self) -> LockLost:
+        return self.lost_error_type(f"{self._what} was lost: another client may have it now")
 
     def _lose(self, claim: Claim) -> None:
         if claim.is_lost:
@@ -248,15 +248,15 @@ class AsyncHolding:
     async def end_block(self, *, failed: bool) -> None:
         """Release it, if the block has not.  Raises LockLost, unless the block `failed` with an error of its own."""
         if self._claim is not None and not await self._leave() and not failed:
-            raise self.loss()
+            raise self.lost_error()
 
     # --- who else ----------------------------------------------------------------------------
 
-    async def holders(self) -> list[Place]:
+    async def holders(self) -> list[Contender]:
         """Who has it now.  Raises Refused, OutcomeUnknown."""
         return (await self._places())[0]
 
-    async def waiting(self) -> list[Place]:
+    async def waiters(self) -> list[Contender]:
         """Who waits for it, the next one first.  Raises Refused, OutcomeUnknown."""
         return (await self._places())[1]
 
@@ -281,7 +281,7 @@ class AsyncHolding:
         claim = next((claim for claim in self._divide(answer.kvs)[0] if claim.create_revision == token), None)
         return claim is not None and await revoke_claim(self._core.etcd, claim)
 
-    async def _places(self) -> tuple[list[Place], list[Place]]:
+    async def _places(self) -> tuple[list[Contender], list[Contender]]:
         answer = await self._core.etcd.read(self._core.etcd.range, oldest_first(self._line, with_values=True))
         holders, waiting = self._divide(answer.kvs)
         return [place_of(claim) for claim in holders], [place_of(claim) for claim in waiting]
@@ -291,54 +291,54 @@ class AsyncHolding:
         return line[: self._capacity], line[self._capacity :]
 
 
-def place_of(claim: KeyValue) -> Place:
-    return Place(claim.create_revision, key_text(claim.value))
+def place_of(claim: KeyValue) -> Contender:
+    return Contender(claim.create_revision, key_text(claim.value))
 
 
-H = TypeVar("H", bound=AsyncHolding)
+H = TypeVar("H", bound=AsyncBaseLock)
 
 
-class Holding(Face[H]):
+class BaseLock(Face[H]):
     """The blocking face.
 
     If it is lost in a `with` block, `held` says so at once.  The call that the block waits for raises LockLost, and so
     do its further calls and its end.
     """
 
-    holders = waits(AsyncHolding.holders)
-    waiting = waits(AsyncHolding.waiting)
-    force_release = waits(AsyncHolding.force_release)
+    holders = waits(AsyncBaseLock.holders)
+    waiters = waits(AsyncBaseLock.waiters)
+    force_release = waits(AsyncBaseLock.force_release)
 
     @property
     def held(self) -> bool:
-        """As `AsyncHolding.held`.  False in a child process: it is the parent's."""
+        """As `AsyncBaseLock.held`.  False in a child process: it is the parent's."""
         return self._portal.is_own and self._core.held
 
     @property
     def remaining(self) -> float:
-        """As `AsyncHolding.remaining`.  0 in a child process."""
+        """As `AsyncBaseLock.remaining`.  0 in a child process."""
         return self._core.remaining if self._portal.is_own else 0.0
 
     @property
     def token(self) -> int:
-        """As `AsyncHolding.token`."""
+        """As `AsyncBaseLock.token`."""
         return self._core.token
 
-    claim_key = calls(AsyncHolding.claim_key)
-    loss = calls(AsyncHolding.loss)
+    lock_key = calls(AsyncBaseLock.lock_key)
+    lost_error = calls(AsyncBaseLock.lost_error)
 
     def on_lost(self, callback: Callable[[], object]) -> None:
-        """As `AsyncHolding.on_lost`."""
+        """As `AsyncBaseLock.on_lost`."""
         self._core.on_lost(callback)
 
     def acquire(self, timeout: float | None = None) -> int:
-        """As `AsyncHolding.acquire`.  If a signal handler raises during the call, nothing stays acquired."""
+        """As `AsyncBaseLock.acquire`.  If a signal handler raises during the call, nothing stays acquired."""
         portal, core = self.portal, self._core
-        return Handoff(portal).run(partial(core.acquire, timeout), lambda _: core.releaser())
+        return Handoff(portal).run(partial(core.acquire, timeout), lambda _: core.make_releaser())
 
     def release(self) -> None:
-        """As `AsyncHolding.release`."""
-        portal, release = self.portal, self._core.releaser()
+        """As `AsyncBaseLock.release`."""
+        portal, release = self.portal, self._core.make_releaser()
         try:
             portal.finish(self._core.release())
         except BaseException:
@@ -355,7 +355,7 @@ class Holding(Face[H]):
         def guard(_: int) -> None:
             core.in_block = portal.guard(core)
 
-        Handoff(portal, statement).run(core.acquire, lambda _: core.releaser(partial(portal.release, core)), guard)
+        Handoff(portal, statement).run(core.acquire, lambda _: core.make_releaser(partial(portal.release, core)), guard)
         return self
 
     @tracked_exit
@@ -363,7 +363,7 @@ class Holding(Face[H]):
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
         portal = self.portal
-        release = self._core.releaser(partial(portal.release, self._core))
+        release = self._core.make_releaser(partial(portal.release, self._core))
         try:
             portal.release(self._core)
             portal.finish(self._core.end_block(failed=kind is not None))

@@ -143,7 +143,7 @@ class AsyncJob:
 
     The job is done when the block ends normally.  If the block raises, the attempt counts as failed, and the job is
     retried or becomes a dead letter.  That includes cancellation and `SystemExit`, because the job itself may cause
-    them every time.  Only `KeyboardInterrupt` returns the job without counting the attempt, as `put_back` does.
+    them every time.  Only `KeyboardInterrupt` returns the job without counting the attempt, as `requeue` does.
     """
 
     def __init__(self, rules: Rules, session: Session, item: KeyValue) -> None:
@@ -154,7 +154,7 @@ class AsyncJob:
         self._is_over = False
         self._left = False
         self._forget: Callable[[], object] = lambda: None
-        self._block = Interruptible(self.loss)
+        self._block = Interruptible(self.lost_error)
         self.in_block: Callable[[], None] = self._block.interrupt
         """Called when it is lost: ends what the block is doing."""
         self._is_deleted = False
@@ -193,7 +193,7 @@ class AsyncJob:
         self._is_deleted = True
         self.in_block()
 
-    def loss(self) -> LockLost:
+    def lost_error(self) -> LockLost:
         return LockLost(f"job {self.id} of queue {self._rules.name!r} was lost: another client may do it now")
 
     # --- the end -----------------------------------------------------------------------------
@@ -205,7 +205,7 @@ class AsyncJob:
         """
         await self._leave(delete(self._item))
 
-    async def put_back(self, delay: float = 0.0) -> None:
+    async def requeue(self, delay: float = 0.0) -> None:
         """Have it done later, or by somebody else.  This attempt does not count.
 
         It waits, and raises, as `done` does.
@@ -215,7 +215,7 @@ class AsyncJob:
 
     async def _leave(self, change: RequestOp) -> None:
         if not self.held:
-            raise self.loss()
+            raise self.lost_error()
         self._is_over = True
         self._stop_watching()
 
@@ -236,13 +236,13 @@ class AsyncJob:
         task = self._session.run(leave())
         await asyncio.wait([task])
         if not self._left:
-            raise self.loss() from (None if task.cancelled() else task.exception())
+            raise self.lost_error() from (None if task.cancelled() else task.exception())
 
-    def releaser(self, error: BaseException | None = None) -> Release:
+    def make_releaser(self, error: BaseException | None = None) -> Release:
         """Return a function that gives the job back unless it has ended.  With an `error`, the attempt has failed."""
 
         async def give_back() -> None:
-            await (self.put_back() if error is None else self.end_block(error))
+            await (self.requeue() if error is None else self.end_block(error))
 
         return lambda: self.held and self._session.run(give_back())
 
@@ -254,7 +254,7 @@ class AsyncJob:
     def begin_block(self) -> None:
         """Raises LockLost."""
         if not self.held:
-            raise self.loss()
+            raise self.lost_error()
         self._forget = self._session.on_end(self.in_block)
 
     async def __aexit__(
@@ -276,7 +276,7 @@ class AsyncJob:
         # If it cannot be given back now, it comes back with the end of the session.
         with suppress(QuorateError):
             if isinstance(error, KeyboardInterrupt):
-                await self.put_back()
+                await self.requeue()
             else:
                 await self._leave(self._rules.failed(self._item, _describe(error)))
 
@@ -289,7 +289,7 @@ class Job(Face[AsyncJob]):
         self._queue = queue  # a client that nobody refers to closes itself
 
     done = waits(AsyncJob.done)
-    put_back = waits(AsyncJob.put_back)
+    requeue = waits(AsyncJob.requeue)
 
     @property
     def value(self) -> Any:
@@ -318,7 +318,7 @@ class Job(Face[AsyncJob]):
 
     def __enter__(self) -> Self:
         portal, core = self._portal, self._core
-        give_back = core.releaser(InterruptedError("the `with` block was interrupted while it began or ended"))
+        give_back = core.make_releaser(InterruptedError("the `with` block was interrupted while it began or ended"))
 
         def release() -> None:
             portal.release(core)

@@ -116,7 +116,7 @@ class Supply:
     def _return(self, found: Found) -> None:
         """Who wanted it was cancelled."""
         if isinstance(found, AsyncJob):
-            self._core.tasks.run(found.put_back())
+            self._core.tasks.run(found.requeue())
 
     async def _take(self, calls: Sequence[bool]) -> Sequence[Found]:
         while True:

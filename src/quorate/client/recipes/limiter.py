@@ -41,7 +41,7 @@ BELIEF_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Hit:
+class RateLimitResult:
     """True where it was accepted."""
 
     accepted: bool
@@ -109,7 +109,7 @@ class AsyncLimiter:
         self._limit = limit
         self._per_s = per
 
-    async def hit(self) -> Hit:
+    async def hit(self) -> RateLimitResult:
         """Count one more, unless that is too many.  Raises Refused, OutcomeUnknown."""
         hits = self._core.shared(_Hits, self._key)
         hits.per_s = ceil(self._per_s)
@@ -119,13 +119,13 @@ class AsyncLimiter:
         is_certain = not seen and is_fresh and seen.retry_after <= self._per_s * (1 + 1 / SLICES)
         return seen if is_certain else await hits.change(self._count)
 
-    def _count(self, value: bytes) -> tuple[bytes, Hit]:
+    def _count(self, value: bytes) -> tuple[bytes, RateLimitResult]:
         """The value is a list of [end of a slice in seconds since 1970, hits in it], oldest first."""
         now_s = self._core.settings.wall_clock()
         slices = [(end_s, hits) for end_s, hits in json.loads(value or b"[]") if end_s + self._per_s > now_s]
         left = self._limit - sum(hits for _, hits in slices)
         if left <= 0:
-            return value, Hit(False, 0, self._wait_s(slices, left) - now_s)
+            return value, RateLimitResult(False, 0, self._wait_s(slices, left) - now_s)
         length_s = self._per_s / SLICES
         end_s = ceil(now_s / length_s) * length_s
         if slices and slices[-1][0] >= end_s:
@@ -133,7 +133,7 @@ class AsyncLimiter:
         else:
             slices.append((end_s, 1))
         retry_after_s = 0.0 if left > 1 else slices[0][0] + self._per_s - now_s
-        return json.dumps(slices, separators=(",", ":")).encode(), Hit(True, left - 1, retry_after_s)
+        return json.dumps(slices, separators=(",", ":")).encode(), RateLimitResult(True, left - 1, retry_after_s)
 
     def _wait_s(self, slices: Sequence[tuple[float, int]], left: int) -> float:
         """When enough old hits are forgotten for one more, in seconds since 1970."""

@@ -51,7 +51,7 @@ def line_of(kind: str, name: str) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Contender:
     """Somebody in a line."""
 
     token: int

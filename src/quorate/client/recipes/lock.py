@@ -12,16 +12,16 @@ it writes again.  So let whoever stores the data refuse a token lower than the n
 from __future__ import annotations
 
 from quorate.client.core import Core
-from quorate.client.recipes.holding import AsyncHolding, Holding
+from quorate.client.recipes.holding import AsyncBaseLock, BaseLock
 from quorate.client.recipes.line import line_of
 
 
-class AsyncLock(AsyncHolding):
+class AsyncLock(AsyncBaseLock):
     """Made by `client.lock`."""
 
     def __init__(self, core: Core, name: str, ttl: float, timeout: float | None) -> None:
         super().__init__(core, f"lock {name!r}", line_of("locks", name), ttl, timeout)
 
 
-class Lock(Holding[AsyncLock]):
+class Lock(BaseLock[AsyncLock]):
     """Made by `client.lock`."""

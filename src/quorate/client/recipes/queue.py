@@ -42,7 +42,7 @@ from quorate.client.etcd_errors import EtcdClientError
 from quorate.client.face import Face, waits
 from quorate.client.handoff import Handoff
 from quorate.client.messages import KeyValue, RangeRequest, RequestOp, TxnRequest
-from quorate.client.recipes.holding import AsyncHolding
+from quorate.client.recipes.holding import AsyncBaseLock
 from quorate.client.recipes.job import AsyncJob, Job, Record, Rules, delete, is_there, move, place_of
 from quorate.client.recipes.job_moves import LOOK_INTERVAL_S, Draft, Found, Intake, Supply
 from quorate.client.values import end_of_prefix, key_text
@@ -70,12 +70,12 @@ class DeadLetter:
     item: KeyValue = field(repr=False)
 
 
-class Counts(NamedTuple):
+class QueueCounts(NamedTuple):
     """How many jobs a queue has."""
 
     waiting: int
     delayed: int
-    taken: int
+    in_flight: int
     dead: int
 
 
@@ -89,7 +89,7 @@ class AsyncQueue:
         self._name = name
         self._rules = Rules(name, attempts, retry_after, core.settings.wall_clock)
         self._supply = Supply(core, self._rules, ttl)
-        self._line = AsyncHolding(core, f"the line of queue {name!r}", self._rules.root + b"line/", ttl, None)
+        self._line = AsyncBaseLock(core, f"the line of queue {name!r}", self._rules.root + b"line/", ttl, None)
 
     async def put(self, value: Any, *, priority: int = 0, delay: float = 0.0) -> str:
         """Add a job: bytes, text, or anything that JSON can hold, up to 256 KiB.  Returns its id.
@@ -107,7 +107,7 @@ class AsyncQueue:
 
     # --- taking ------------------------------------------------------------------------------
 
-    def get(self, timeout: float | None = None) -> Taking:
+    def get(self, timeout: float | None = None) -> JobRequest:
         """The first job: `async with queue.get() as job`, or `job = await queue.get()`.
 
         Args:
@@ -117,9 +117,9 @@ class AsyncQueue:
             QueueEmpty: The cluster confirmed that no job was waiting after the timeout.
             Unavailable: The cluster did not answer.  This is raised at most 2 seconds after the timeout.
         """
-        return Taking(self, timeout)
+        return JobRequest(self, timeout)
 
-    async def take(self, timeout: float | None = None) -> AsyncJob:
+    async def next_job(self, timeout: float | None = None) -> AsyncJob:
         """As `await get(timeout)`."""
         operation = f"take a job from queue {self._name!r}"
         async with wait_limit(timeout, operation, self._core.etcd.connection_error) as deadline_s:
@@ -159,7 +159,7 @@ class AsyncQueue:
         """It also waits until the cluster can be reached.  Raises Refused for what will not pass by itself."""
         while True:
             try:
-                return await self.take()
+                return await self.next_job()
             except EtcdClientError as error:
                 if not error.is_transient:
                     raise
@@ -168,13 +168,13 @@ class AsyncQueue:
 
     # --- looking after it --------------------------------------------------------------------
 
-    async def counts(self) -> Counts:
+    async def counts(self) -> QueueCounts:
         """Raises Refused, OutcomeUnknown."""
         prefixes = [self._rules.root + part for part in (b"waiting/", b"later/", b"taken/", b"dead/")]
         ranges = [RangeRequest(key=prefix, range_end=end_of_prefix(prefix), count_only=True) for prefix in prefixes]
         look = TxnRequest(success=[RequestOp(request_range=count) for count in ranges])
         answer = await self._core.etcd.read(self._core.etcd.txn, look)
-        return Counts(*(response.response_range.count for response in answer.responses))
+        return QueueCounts(*(response.response_range.count for response in answer.responses))
 
     async def dead_letters(self, limit: int = 1000) -> list[DeadLetter]:
         """The first ones.  Raises Refused, OutcomeUnknown."""
@@ -187,12 +187,12 @@ class AsyncQueue:
             letters.append(DeadLetter(key_text(place_of(item)), record.value, record.attempts, record.error, item))
         return letters
 
-    async def put_back(self, letter: DeadLetter) -> None:
+    async def retry(self, letter: DeadLetter) -> None:
         """It is tried again, `attempts` times.  Raises Conflict where it is no dead letter any more."""
         job = letter.item
         await self._settle(letter, move(job, self._rules.waiting(place_of(job)), Record(letter.value)))
 
-    async def drop(self, letter: DeadLetter) -> None:
+    async def discard(self, letter: DeadLetter) -> None:
         """Delete it.  Raises Conflict where it is no dead letter any more."""
         await self._settle(letter, delete(letter.item))
 
@@ -202,7 +202,7 @@ class AsyncQueue:
             raise Conflict(f"job {letter.id} is no dead letter of queue {self._name!r} any more")
 
 
-class Taking:
+class JobRequest:
     """What `AsyncQueue.get` returns."""
 
     def __init__(self, queue: AsyncQueue, timeout: float | None) -> None:
@@ -211,7 +211,7 @@ class Taking:
         self._job: AsyncJob | None = None
 
     def __await__(self) -> Generator[Any, None, AsyncJob]:
-        return self._queue.take(self._timeout).__await__()
+        return self._queue.next_job(self._timeout).__await__()
 
     async def __aenter__(self) -> AsyncJob:
         self._job = await self
@@ -230,8 +230,8 @@ class Queue(Face[AsyncQueue]):
     put = waits(AsyncQueue.put)
     counts = waits(AsyncQueue.counts)
     dead_letters = waits(AsyncQueue.dead_letters)
-    put_back = waits(AsyncQueue.put_back)
-    drop = waits(AsyncQueue.drop)
+    retry = waits(AsyncQueue.retry)
+    discard = waits(AsyncQueue.discard)
 
     def get(self, timeout: float | None = None) -> Job:
         """The first job: `with queue.get() as job`.
@@ -243,7 +243,7 @@ class Queue(Face[AsyncQueue]):
             QueueEmpty: The cluster confirmed that no job was waiting after the timeout.
             Unavailable: The cluster did not answer.  This is raised at most 2 seconds after the timeout.
         """
-        return self._take(partial(AsyncQueue.take, timeout=timeout))
+        return self._take(partial(AsyncQueue.next_job, timeout=timeout))
 
     def __iter__(self) -> Self:
         return self
@@ -255,6 +255,6 @@ class Queue(Face[AsyncQueue]):
     def _take(self, take: Callable[[AsyncQueue], Coroutine[Any, Any, AsyncJob]]) -> Job:
         portal, jobs = self.portal, list[Job]()
         Handoff(portal).run(
-            partial(take, self._core), AsyncJob.releaser, lambda taken: jobs.append(Job(taken, portal, self))
+            partial(take, self._core), AsyncJob.make_releaser, lambda taken: jobs.append(Job(taken, portal, self))
         )
         return jobs[0]

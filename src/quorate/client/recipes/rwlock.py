@@ -24,14 +24,14 @@ from typing import Final
 from quorate.client.core import Core
 from quorate.client.face import Face, makes
 from quorate.client.messages import KeyValue
-from quorate.client.recipes.holding import AsyncHolding, Holding
+from quorate.client.recipes.holding import AsyncBaseLock, BaseLock
 from quorate.client.recipes.line import line_of
 
 READ: Final = b"read."
 WRITE: Final = b"write."
 
 
-class AsyncSharedLock(AsyncHolding):
+class AsyncRWLockHandle(AsyncBaseLock):
     """One side of a read-write lock, made by its `read` or `write`."""
 
     def _divide(self, line: list[KeyValue]) -> tuple[list[KeyValue], list[KeyValue]]:
@@ -39,7 +39,7 @@ class AsyncSharedLock(AsyncHolding):
         return readers or line[:1], line[len(readers) or 1 :]
 
 
-class SharedLock(Holding[AsyncSharedLock]):
+class RWLockHandle(BaseLock[AsyncRWLockHandle]):
     """One side of a read-write lock, made by its `read` or `write`."""
 
 
@@ -52,21 +52,21 @@ class AsyncReadWriteLock:
         self._ttl_s = ttl
         self._timeout_s = timeout
 
-    def read(self) -> AsyncSharedLock:
+    def read(self) -> AsyncRWLockHandle:
         """To be held by any number of readers at a time, each with an object of its own."""
         return self._side("reading", READ, rivals=WRITE)
 
-    def write(self) -> AsyncSharedLock:
+    def write(self) -> AsyncRWLockHandle:
         """To be held by one writer, and no reader."""
         return self._side("writing", WRITE, rivals=b"")
 
-    def _side(self, purpose: str, mark: bytes, rivals: bytes) -> AsyncSharedLock:
+    def _side(self, purpose: str, mark: bytes, rivals: bytes) -> AsyncRWLockHandle:
         what, line = f"lock {self._name!r} for {purpose}", line_of("rwlocks", self._name)
-        return AsyncSharedLock(self._core, what, line, self._ttl_s, self._timeout_s, mark=mark, rivals=rivals)
+        return AsyncRWLockHandle(self._core, what, line, self._ttl_s, self._timeout_s, mark=mark, rivals=rivals)
 
 
 class ReadWriteLock(Face[AsyncReadWriteLock]):
     """Made by `client.rwlock`."""
 
-    read = makes(SharedLock, AsyncReadWriteLock.read)
-    write = makes(SharedLock, AsyncReadWriteLock.write)
+    read = makes(RWLockHandle, AsyncReadWriteLock.read)
+    write = makes(RWLockHandle, AsyncReadWriteLock.write)

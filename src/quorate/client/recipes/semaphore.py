@@ -25,15 +25,15 @@ from quorate.client.core import Core
 from quorate.client.face import Face, makes, waits
 from quorate.client.handoff import Statement, current_statement, tracked_exit
 from quorate.client.portal import Portal
-from quorate.client.recipes.holding import AsyncHolding, Holding
-from quorate.client.recipes.line import Place, line_of
+from quorate.client.recipes.holding import AsyncBaseLock, BaseLock
+from quorate.client.recipes.line import Contender, line_of
 
 
-class AsyncPermit(AsyncHolding):
+class AsyncPermit(AsyncBaseLock):
     """Made by a semaphore."""
 
 
-class Permit(Holding[AsyncPermit]):
+class Permit(BaseLock[AsyncPermit]):
     """Made by a semaphore."""
 
 
@@ -81,13 +81,13 @@ class AsyncSemaphore:
         what, line = f"a permit of semaphore {self._name!r}", line_of("semaphores", self._name)
         return AsyncPermit(self._core, what, line, self._ttl_s, self._timeout_s, capacity=self._limit)
 
-    async def holders(self) -> list[Place]:
+    async def holders(self) -> list[Contender]:
         """Who has a permit now, by this client's limit.  Raises Refused, OutcomeUnknown."""
         return await self.permit().holders()
 
-    async def waiting(self) -> list[Place]:
+    async def waiters(self) -> list[Contender]:
         """Who waits for one, the next one first.  Raises Refused, OutcomeUnknown."""
-        return await self.permit().waiting()
+        return await self.permit().waiters()
 
     async def __aenter__(self) -> AsyncPermit:
         return self._blocks.add(asyncio.current_task(), await self.permit().__aenter__())
@@ -103,7 +103,7 @@ class Semaphore(Face[AsyncSemaphore]):
 
     permit = makes(Permit, AsyncSemaphore.permit)
     holders = waits(AsyncSemaphore.holders)
-    waiting = waits(AsyncSemaphore.waiting)
+    waiters = waits(AsyncSemaphore.waiters)
 
     def __init__(self, core: AsyncSemaphore, portal: Portal) -> None:
         super().__init__(core, portal)

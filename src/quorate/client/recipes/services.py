@@ -102,7 +102,7 @@ class AsyncRegistration:
         self._staying = None
         await asyncio.wait([self._claim.session.run(self._claim.leave())], timeout=RELEASE_LIMIT_S)
 
-    def releaser(self) -> Release:
+    def make_releaser(self) -> Release:
         """Return a function that closes the current registration, unless that was closed meanwhile."""
         staying = self._staying
         return lambda: self._staying is staying and self._core.tasks.run(self.close())
@@ -146,7 +146,7 @@ class AsyncRegistration:
 class Registration(Face[AsyncRegistration]):
     """Made by `client.register`."""
 
-    outlives_forks = False
+    survives_fork = False
 
     open = waits(AsyncRegistration.open)
     update = waits(AsyncRegistration.update)
@@ -158,7 +158,7 @@ class Registration(Face[AsyncRegistration]):
         return self._core.id
 
     def __enter__(self) -> Self:
-        Handoff(self.portal, current_statement(self)).run(self._core.open, lambda _: self._core.releaser())
+        Handoff(self.portal, current_statement(self)).run(self._core.open, lambda _: self._core.make_releaser())
         return self
 
     @tracked_exit
@@ -175,27 +175,27 @@ class AsyncService:
         self._line = line_of("services", name)
         self._callbacks: list[Callable[[list[Instance]], object]] = []
         self._following: asyncio.Task[None] | None = None
-        self.known: list[Instance] | None = None
+        self.cached_instances: list[Instance] | None = None
         """All instances while this is open.  Each change puts another list in its place."""
 
     async def open(self) -> None:
         """Fetch all instances, and keep them up to date.  Raises Refused, OutcomeUnknown."""
         if self._following is None:
             changes = self.changes()
-            self.known = await anext(changes)
+            self.cached_instances = await anext(changes)
             self._following = self._core.tasks.run(self._follow(changes))
 
     async def _follow(self, changes: AsyncGenerator[list[Instance], None]) -> None:
         async with aclosing(changes):
-            async for self.known in changes:
+            async for self.cached_instances in changes:
                 for callback in self._callbacks:
-                    asyncio.get_running_loop().call_soon(callback, self.known)
+                    asyncio.get_running_loop().call_soon(callback, self.cached_instances)
 
     async def close(self) -> None:
         """No effect the second time."""
         if self._following is not None:
             self._following.cancel()
-            self._following = self.known = None
+            self._following = self.cached_instances = None
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -213,8 +213,8 @@ class AsyncService:
 
     async def instances(self) -> list[Instance]:
         """All that are there: at once while this is open, else asked of the server.  Raises Refused, OutcomeUnknown."""
-        if self.known is not None:
-            return [*self.known]
+        if self.cached_instances is not None:
+            return [*self.cached_instances]
         answer = await self._core.etcd.read(
             self._core.etcd.range, RangeRequest(key=self._line, range_end=end_of_prefix(self._line))
         )
@@ -225,7 +225,7 @@ class AsyncService:
 
         Raises NotAcquired after that, and Unavailable if the cluster does not answer.
         """
-        there = self.known
+        there = self.cached_instances
         if not there:
             try:
                 keys = await follow_until(
@@ -270,7 +270,7 @@ class Service(Face[AsyncService]):
 
     def instances(self) -> list[Instance]:
         """As `AsyncService.instances`."""
-        known = self._core.known if self._portal.is_own else None
+        known = self._core.cached_instances if self._portal.is_own else None
         return self._ask() if known is None else [*known]
 
     def __enter__(self) -> Self:

@@ -144,7 +144,7 @@ class Leader(StableLeader[Core, SlotProgress]):
         """
         core = self.core
         former_position = core.commit_position
-        chosen_position = core.quorum.phase_2.greatest_held(self._match_positions)
+        chosen_position = core.quorum.phase_2.highest_quorum_value(self._match_positions)
         for progress in self._progress_by_id.values():
             if progress.ahead:
                 chosen_position = self._chosen_position(max(chosen_position, former_position))

@@ -107,7 +107,7 @@ class Leader(StableLeader[Core, Progress]):
     def _advance_commit(self) -> None:
         """Commit what a quorum holds, if it is of this term (Raft paper, section 5.4.2 and figure 8)."""
         core = self.core
-        held_position = core.quorum.greatest_held(self._match_positions)
+        held_position = core.quorum.highest_quorum_value(self._match_positions)
         if held_position <= core.commit_position or core.log.generation_at(held_position) != core.term:
             return
         self._commit(held_position)

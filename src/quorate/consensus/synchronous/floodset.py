@@ -19,10 +19,10 @@ class FloodSet:
         self.seen = frozenset({value})
         self.decision: str | None = None
 
-    def speak(self, round_: int) -> frozenset[str]:
+    def send(self, round_: int) -> frozenset[str]:
         return self.seen
 
-    def hear(self, round_: int, messages: Sequence[frozenset[str]]) -> None:
+    def receive(self, round_: int, messages: Sequence[frozenset[str]]) -> None:
         self.seen = self.seen.union(*messages)
         if round_ == self._rounds:
             self.decision = min(self.seen)

@@ -13,11 +13,11 @@ M = TypeVar("M")
 class Process(Protocol[M]):
     """What runs in rounds, which are counted from 1."""
 
-    def speak(self, round_: int) -> M:
+    def send(self, round_: int) -> M:
         """What it sends to everybody else in this round."""
         ...
 
-    def hear(self, round_: int, messages: Sequence[M]) -> None:
+    def receive(self, round_: int, messages: Sequence[M]) -> None:
         """The round is over, and this is all that came in it, in the order of the senders."""
         ...
 
@@ -71,7 +71,7 @@ def run_rounds(
         for receiver, process in processes.items():
             if receiver not in stops or stops[receiver].round > round_:
                 own = [delivery for delivery in arriving if delivery.receiver == receiver]
-                process.hear(round_, [delivery.message for delivery in own])
+                process.receive(round_, [delivery.message for delivery in own])
                 heard += own
     return heard
 
@@ -83,7 +83,7 @@ def _sent(processes: Mapping[NodeId, Process[M]], round_: int, stops: Mapping[No
         stop = stops.get(sender)
         if stop is not None and stop.round < round_:
             continue
-        message = process.speak(round_)
+        message = process.send(round_)
         sent += [
             Delivery(sender, receiver, round_, round_, message)
             for receiver in processes

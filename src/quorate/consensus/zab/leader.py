@@ -189,7 +189,7 @@ class Leader(StableLeader[Core, Progress]):
     def _advance_commit(self) -> None:
         """Commit what a quorum holds, from the opening entry on: it ends the synchronisation of whoever holds it."""
         core = self.core
-        held_position = core.quorum.greatest_held(self._match_positions)
+        held_position = core.quorum.highest_quorum_value(self._match_positions)
         if held_position <= core.commit_position or held_position < self.opening_position:
             return
         self._commit(held_position)

@@ -1,4 +1,4 @@
-"""Classes as `quorate.Replicated` takes them, in the simulator: as state machines of bytes, and their clients.
+"""Classes as `quorate.AsyncReplicated` takes them, in the simulator: as state machines of bytes, and their clients.
 
 Reads go through the log here, as commands do: what the simulator judges is the class.
 """
@@ -46,11 +46,11 @@ class _Answer(msgspec.Struct, frozen=True, array_like=True):
     """Of an error."""
 
 
-def of_bytes(create: Callable[[], ByteStateMachine | StateMachine]) -> Callable[[], ByteStateMachine]:
-    """What makes state machines of bytes, whichever kind `create` makes."""
-    if not isinstance(create(), StateMachine):
-        return create  # type: ignore[return-value]
-    definition = Definition[Any](create)
+def of_bytes(factory: Callable[[], ByteStateMachine | StateMachine]) -> Callable[[], ByteStateMachine]:
+    """What makes state machines of bytes, whichever kind `factory` makes."""
+    if not isinstance(factory(), StateMachine):
+        return factory  # type: ignore[return-value]
+    definition = Definition[Any](factory)
     return lambda: _OfBytes(definition)
 
 
@@ -114,13 +114,13 @@ class _OfBytes:
 
 
 class CommandClient(Generic[M]):
-    """A client of a simulated cluster that replicates a class, with the methods of `quorate.Replicated`.
+    """A client of a simulated cluster that replicates a class, with the methods of `quorate.AsyncReplicated`.
 
-    `create` is what `simulate` was given as its `state_machine`.  Nothing is ever sent twice.
+    `factory` is what `simulate` was given as its `state_machine`.  Nothing is ever sent twice.
     """
 
-    def __init__(self, create: Callable[[], M], world: ClientWorld) -> None:
-        self._definition = Definition(create)
+    def __init__(self, factory: Callable[[], M], world: ClientWorld) -> None:
+        self._definition = Definition(factory)
         self._client = StateMachineClient(world.servers, world.random)
         self._results = _Results()
 
@@ -131,12 +131,12 @@ class CommandClient(Generic[M]):
         """
         return self._read(command, await self._client.call(self._definition.commands.encode(command, args, kwargs)))
 
-    async def query(self, question: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def query(self, function: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """What a method that only reads says; its parameters need types, as those of a command.  Raises as `submit`."""
-        if is_command(question):
-            raise InvalidCommand(f"{question.__qualname__} is a command: submit it")
-        codec = CommandCodec(self._definition.machine, {question.__name__: question})
-        return self._read(question, await self._client.call(READ + codec.encode(question, args, kwargs)))
+        if is_command(function):
+            raise InvalidCommand(f"{function.__qualname__} is a command: submit it")
+        codec = CommandCodec(self._definition.machine, {function.__name__: function})
+        return self._read(function, await self._client.call(READ + codec.encode(function, args, kwargs)))
 
     def _read(self, method: Callable[..., R], data: bytes) -> R:
         answer = msgspec.msgpack.decode(data, type=_Answer)

@@ -10,7 +10,7 @@ from random import Random
 from typing import Final, TypeAlias
 
 from quorate.checking.zookeeper.records import NO_NODE, Call, End, History, Kind, Part, Session, Watch, WatchKind
-from quorate.client.zookeeper import State, Transaction, ZooKeeperClient
+from quorate.client.zookeeper import State, ZooKeeperClient, ZooKeeperTransaction
 from quorate.client.zookeeper_errors import (
     ClientClosed,
     ConnectionLoss,
@@ -266,7 +266,7 @@ class RecordedSession:
         """Of a check, `version` is the one to check."""
         call = Call(self.number, Kind.MULTI, "", self.recorder.now_s(), process=self.process, parts=tuple(parts))
         self._begin(call)
-        transaction = Transaction()
+        transaction = ZooKeeperTransaction()
         for part in parts:
             data = (part.value or "").encode()
             if part.kind is Kind.SET:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from quorate.checking.serializability import Transaction, TwoMakers, find_cycle
+from quorate.checking.serializability import RecordedTransaction, TwoMakers, find_cycle
 from quorate.simulation.workload_objects.journals import JournalHistory
 from quorate.simulation.workload_objects.lives import Lives
 
@@ -84,14 +84,14 @@ class Arena:
             if effect and effect.keys() != set(request.touches):
                 yield "atomicity", f"{request.id} changes {request.touches}, and made {effect}"
             if request.ended_s is not None or effect:
-                history.append(Transaction(request.id, request.began_s, request.ended_s, request.saw, effect))
+                history.append(RecordedTransaction(request.id, request.began_s, request.ended_s, request.saw, effect))
         asked = {each.then: each for each in self.requests if each.then}
         for touched, effect in made.items():
             if touched not in known:
                 if touched not in asked or asked[touched].id not in made:
                     yield "tasks", f"nobody asked for {touched}, which made {effect}"
                 else:
-                    history.append(Transaction(touched, asked[touched].began_s, None, {}, effect))
+                    history.append(RecordedTransaction(touched, asked[touched].began_s, None, {}, effect))
         try:
             cycle = find_cycle(history)
         except TwoMakers as error:

@@ -231,9 +231,9 @@ class Player:
         at_least[Level.BOUNDED] = arena.known_at(key, began_s - CLOCK_RATE * max_age_ms / 1000)
         if version < at_least[level]:
             text = f"version {version} of {key}, asked for at {began_s:.6f} s: it must have been {at_least[level]}"
-            world.violated(f"{level.value} read", text)
+            world.fail(f"{level.value} read", text)
         if reply.age_ms is not None and version < arena.known_at(key, began_s - CLOCK_RATE * reply.age_ms / 1000):
-            world.violated(
+            world.fail(
                 "age of a read", f"version {version} of {key} is older than the {reply.age_ms} ms that were told"
             )
         self._seen[key] = max(self._seen.get(key, 0), version)
@@ -272,7 +272,7 @@ async def finish(world: ClientWorld) -> None:
             if not missing:
                 break
             if world.now_s() > until_s:
-                world.violated("tasks", f"asked for, and never done: {', '.join(missing)}")
+                world.fail("tasks", f"asked for, and never done: {', '.join(missing)}")
                 return
             await asyncio.sleep(PAUSE_S)
         for key, shown in journals.items():
@@ -280,13 +280,13 @@ async def finish(world: ClientWorld) -> None:
             arena.journals.record_read(key, entries, shown.revision)
             world.coverage["journal timers fired"] += sum(entry.startswith(FIRE) for entry in entries)
             for check, text in arena.journals.violations(key, entries):
-                world.violated(check, text)
+                world.fail(check, text)
                 return
         for check, text in arena.contradictions(logs):
-            world.violated(check, text)
+            world.fail(check, text)
             return
         for text in arena.lives.contradictions(*[await _log(client, key) for key in (GRAVE, LEAF, DUST)]):
-            world.violated("lives", text)
+            world.fail("lives", text)
             return
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from quorate.client.asynchronous import AsyncClient
-from quorate.client.recipes.holding import AsyncHolding
+from quorate.client.recipes.holding import AsyncBaseLock
 from quorate.errors import Compacted
 from quorate.simulation.workload_recipes.player import TTLS_S, Player
 from quorate.simulation.workload_recipes.referee import Hold, Resource
@@ -24,29 +24,29 @@ class Kind:
     """Something to hold, and what it protects."""
 
     resource: str
-    make: Callable[..., AsyncHolding]
+    make: Callable[..., AsyncBaseLock]
     """From a client, `ttl` and `timeout`."""
     capacity: int = 1
     shared: bool = False
 
 
-def _printer(client: AsyncClient, **limits: Any) -> AsyncHolding:
+def _printer(client: AsyncClient, **limits: Any) -> AsyncBaseLock:
     return client.lock("printer", **limits)
 
 
-def _throne(client: AsyncClient, **limits: Any) -> AsyncHolding:
+def _throne(client: AsyncClient, **limits: Any) -> AsyncBaseLock:
     return client.election("throne", **limits)
 
 
-def _gpu(client: AsyncClient, **limits: Any) -> AsyncHolding:
+def _gpu(client: AsyncClient, **limits: Any) -> AsyncBaseLock:
     return client.semaphore("gpus", limit=GPUS, **limits).permit()
 
 
-def _reading(client: AsyncClient, **limits: Any) -> AsyncHolding:
+def _reading(client: AsyncClient, **limits: Any) -> AsyncBaseLock:
     return client.rwlock("table", **limits).read()
 
 
-def _writing(client: AsyncClient, **limits: Any) -> AsyncHolding:
+def _writing(client: AsyncClient, **limits: Any) -> AsyncBaseLock:
     return client.rwlock("table", **limits).write()
 
 
@@ -72,7 +72,7 @@ async def hold(player: Player) -> None:
     player.world.coverage[f"{kind.resource} released"] += 1
 
 
-async def _give_up(player: Player, holding: AsyncHolding) -> None:
+async def _give_up(player: Player, holding: AsyncBaseLock) -> None:
     """Be cancelled while waiting for it, or just after."""
     acquiring = asyncio.ensure_future(holding.acquire())
     await asyncio.wait([acquiring], timeout=player.random.uniform(0.0, 0.05))
@@ -83,7 +83,7 @@ async def _give_up(player: Player, holding: AsyncHolding) -> None:
     player.world.coverage["holds given up"] += 1
 
 
-async def _use(player: Player, holding: AsyncHolding, kind: Kind) -> None:
+async def _use(player: Player, holding: AsyncBaseLock, kind: Kind) -> None:
     random, world = player.random, player.world
     resource = player.arena.resource(kind.resource, kind.capacity)
     held = resource.acquired(player, holding, shared=kind.shared)
@@ -97,10 +97,10 @@ async def _use(player: Player, holding: AsyncHolding, kind: Kind) -> None:
         was_held = holding.held
         await asyncio.sleep(random.choice((0.01, 0.1, 1.0)) * random.random())
         if not was_held:
-            world.violated("lock lost", f"{kind.resource}: the block of token {held.token} goes on behind its loss")
+            world.fail("lock lost", f"{kind.resource}: the block of token {held.token} goes on behind its loss")
 
 
-async def _write(player: Player, resource: Resource, holding: AsyncHolding, held: Hold, kind: Kind) -> None:
+async def _write(player: Player, resource: Resource, holding: AsyncBaseLock, held: Hold, kind: Kind) -> None:
     """To something outside of the cluster, and to a key in it, whose fence are the servers."""
     if kind.capacity > 1 or kind.shared:
         return
@@ -119,7 +119,7 @@ async def read_ledger(player: Player) -> None:
     least = player.arena.resource(kind.resource, kind.capacity).noted
     entry = await player.client.get(f"ledger/{kind.resource}")
     if least and (entry is None or entry.json() < least):
-        player.world.violated("fencing", f"{kind.resource}: {entry and entry.text} was written behind {least}")
+        player.world.fail("fencing", f"{kind.resource}: {entry and entry.text} was written behind {least}")
 
 
 async def watch_ledger(player: Player) -> None:
@@ -130,7 +130,7 @@ async def watch_ledger(player: Player) -> None:
             async for change in changes:
                 token = change.entry.json() if change.entry else 0
                 if token < newest.get(change.key, 0):
-                    player.world.violated("fencing", f"{change.key} goes from {newest[change.key]} back to {token}")
+                    player.world.fail("fencing", f"{change.key} goes from {newest[change.key]} back to {token}")
                 newest[change.key] = token
                 player.world.coverage["changes watched"] += 1
 
@@ -144,7 +144,7 @@ async def observe(player: Player) -> None:
         async with asyncio.timeout(OBSERVED_S), aclosing(election.observe()) as leaders:
             async for leader in leaders:
                 if leader.token < newest:
-                    world.violated("observed leaders", f"token {leader.token} is shown behind {newest}")
+                    world.fail("observed leaders", f"token {leader.token} is shown behind {newest}")
                 newest = leader.token + 1
                 world.coverage["leaders observed"] += 1
 

@@ -55,7 +55,7 @@ async def pass_gate(player: Player) -> None:
         gate = player.random.choice([*closed][-3:])
         await player.client.barrier(f"gate {gate}").wait(LIMIT_S)
         if gate in closed:
-            player.world.violated("barrier", f"somebody has passed gate {gate}, which is closed")
+            player.world.fail("barrier", f"somebody has passed gate {gate}, which is closed")
         player.world.coverage["gates passed"] += 1
 
 
@@ -68,18 +68,18 @@ async def meet(player: Player) -> None:
         barrier = player.client.double_barrier("round", count=COUNT, ttl=player.random.choice(TTLS_S), timeout=LIMIT_S)
         await barrier.enter()
         if sum(until_s > world.now_s() for until_s in meetings.present.values()) < COUNT:
-            world.violated("double barrier", "somebody has entered alone")
+            world.fail("double barrier", "somebody has entered alone")
         round_ = meetings.rounds.setdefault(barrier.token, Round())
         hold = Hold(player, barrier, shared=True)
         if hold.is_believed():
             if round_.is_over:
-                world.violated("double barrier", f"round {hold.token} was entered when others had left it")
+                world.fail("double barrier", f"round {hold.token} was entered when others had left it")
             round_.inside[hold] = None
         await asyncio.sleep(player.random.uniform(0.0, 0.5))
         round_.inside.pop(hold, None)
         await barrier.leave()
         if left := [other.holder.world.name for other in round_.inside if other.is_believed()]:
-            world.violated("double barrier", f"round {hold.token} has ended, and {', '.join(left)} are in it")
+            world.fail("double barrier", f"round {hold.token} has ended, and {', '.join(left)} are in it")
         round_.is_over = True
         world.coverage["rounds left"] += 1
     finally:

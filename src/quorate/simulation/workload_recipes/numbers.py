@@ -41,9 +41,9 @@ async def count(player: Player) -> None:
         raise
     numbers.in_doubt -= 1
     if total in numbers.totals:
-        world.violated("counter", f"two additions came to {total}")
+        world.fail("counter", f"two additions came to {total}")
     if total <= before:
-        world.violated("counter", f"an addition came to {total}, which began when it was {before}")
+        world.fail("counter", f"an addition came to {total}, which began when it was {before}")
     numbers.totals[total] = None
     numbers.most_known = max(numbers.most_known, total)
     world.coverage["counted"] += 1
@@ -53,7 +53,7 @@ async def check_counter(numbers: Numbers, world: ClientWorld, client: AsyncClien
     value = await client.counter(COUNTER).value()
     least, most = len(numbers.totals), len(numbers.totals) + numbers.in_doubt
     if not least <= value <= most:
-        world.violated("counter", f"it is {value}, and should be from {least} to {most}")
+        world.fail("counter", f"it is {value}, and should be from {least} to {most}")
 
 
 async def hit(player: Player) -> None:
@@ -68,7 +68,7 @@ async def hit(player: Player) -> None:
     for begin_s, _ in numbers.hits:
         within = [each for each in numbers.hits if begin_s <= each[0] and each[1] < begin_s + PER_S]
         if len(within) > LIMIT:
-            world.violated("limiter", f"{len(within)} hits were accepted within {PER_S:g} s: {within}")
+            world.fail("limiter", f"{len(within)} hits were accepted within {PER_S:g} s: {within}")
             return
     world.coverage["hits accepted"] += 1
 
@@ -86,4 +86,4 @@ async def transfer(player: Player) -> None:
         return
     money = sum([entry.json() async for entry in client.scan("accounts/")])
     if money:
-        player.world.violated("transaction", f"there is {money} more on the accounts than was ever put there")
+        player.world.fail("transaction", f"there is {money} more on the accounts than was ever put there")

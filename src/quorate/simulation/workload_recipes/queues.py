@@ -59,11 +59,11 @@ async def work(player: Player) -> None:
             number = job.value
             player.arena.resource(f"job {number}").acquired(player, job)
             if number in jobs.done:
-                world.violated("jobs", f"job {number} is given out although it was done")
+                world.fail("jobs", f"job {number} is given out although it was done")
             if jobs.ids.setdefault(number, job.id) != job.id:
-                world.violated("jobs", f"job {number} is in the queue twice, as {jobs.ids[number]} and {job.id}")
+                world.fail("jobs", f"job {number} is in the queue twice, as {jobs.ids[number]} and {job.id}")
             if job.attempt <= jobs.attempts.get(number, 0) or job.attempt > ATTEMPTS:
-                world.violated("jobs", f"job {number} runs as attempt {job.attempt} after {jobs.attempts.get(number)}")
+                world.fail("jobs", f"job {number} runs as attempt {job.attempt} after {jobs.attempts.get(number)}")
             jobs.attempts[number] = job.attempt
             await asyncio.sleep(random.choice((0.01, 0.1, 1.0, 4.0)) * random.random())
             fate = random.random()
@@ -96,9 +96,9 @@ async def finish(jobs: Jobs, world: ClientWorld, client: AsyncClient) -> None:
             continue  # a place in the line for jobs
         number = json.loads(entry.value).get("value")
         if number in left or number in jobs.done:
-            world.violated("jobs", f"job {number} was done or is there twice, and one is still {entry.key}")
+            world.fail("jobs", f"job {number} was done or is there twice, and one is still {entry.key}")
         left[number] = entry.key
     dead = [number for number, key in left.items() if "/dead/" in key]
     world.coverage["dead letters"] += len(dead)
     if lost := [number for number in jobs.put if number not in jobs.ending and number not in dead]:
-        world.violated("jobs", f"jobs {lost} were put, and nobody can have them")
+        world.fail("jobs", f"jobs {lost} were put, and nobody can have them")

@@ -46,7 +46,7 @@ class Hold:
             return False
         believed = self._held.held and self._held.token == self.token
         if believed and self._is_over:
-            self.holder.world.violated("lock lost", f"token {self.token} is held again after it was lost")
+            self.holder.world.fail("lock lost", f"token {self.token} is held again after it was lost")
         self._is_over = not believed
         return believed
 
@@ -72,7 +72,7 @@ class Resource:
             rivals = [other for other in self._holds if not (shared and other.shared)]
             if len(rivals) >= self._capacity:
                 others = ", ".join(f"{other.holder.world.name} with token {other.token}" for other in rivals)
-                holder.world.violated("mutual exclusion", f"{self.name}: token {hold.token} beside {others}")
+                holder.world.fail("mutual exclusion", f"{self.name}: token {hold.token} beside {others}")
             self._holds.append(hold)
             self.newest_token = max(self.newest_token, hold.token)
         return hold
@@ -84,5 +84,5 @@ class Resource:
         if taken:
             self._written_by = hold.token
         elif hold.is_believed():
-            world.violated("fencing", f"{self.name}: token {hold.token} is held, and {self._written_by} has written")
+            world.fail("fencing", f"{self.name}: token {hold.token} is held, and {self._written_by} has written")
         world.coverage["fenced writes taken" if taken else "fenced writes refused"] += 1

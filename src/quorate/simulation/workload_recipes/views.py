@@ -56,9 +56,9 @@ async def read_settings(player: Player) -> None:
     def see(now: Mapping[str, int]) -> None:
         nonlocal seen
         if now["left"] != now["right"]:
-            player.world.violated("config", f"shop {number}: {dict(now)} is half a change")
+            player.world.fail("config", f"shop {number}: {dict(now)} is half a change")
         if now["left"] < seen:
-            player.world.violated("config", f"shop {number} went back from {seen} to {now['left']}")
+            player.world.fail("config", f"shop {number} went back from {seen} to {now['left']}")
         seen = now["left"]
 
     config = await player.client.config(f"shop {number}", default=DEFAULT, validate=see)
@@ -87,9 +87,9 @@ async def see_all(player: Player) -> None:
             config = await player.client.config(f"shop {number}", default=DEFAULT)
             while config["left"] < shop.confirmed:
                 if player.world.now_s() > until_s:
-                    player.world.violated("config", f"shop {number} stays at {config['left']}, not {shop.confirmed}")
+                    player.world.fail("config", f"shop {number} stays at {config['left']}, not {shop.confirmed}")
                 await asyncio.sleep(0.1)
         while here.id not in [instance.id for instance in await api.instances()]:
             if player.world.now_s() > until_s:
-                player.world.violated("services", f"{player.world.name} is not seen, although it serves")
+                player.world.fail("services", f"{player.world.name} is not seen, although it serves")
             await asyncio.sleep(0.1)

@@ -74,7 +74,7 @@ async def inspect(arena: Arena, world: ClientWorld) -> None:
         until_s = world.now_s() + LONGEST_LEASE_S
         while left := [entry.key async for entry in client.scan() if entry.lease]:
             if world.now_s() > until_s:
-                world.violated("leftovers", f"all clients are gone, and these keys are left: {', '.join(left)}")
+                world.fail("leftovers", f"all clients are gone, and these keys are left: {', '.join(left)}")
                 return
             await asyncio.sleep(LOOK_S)
         await queues.finish(arena.record(queues.Jobs), world, client)
