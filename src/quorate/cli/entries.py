@@ -28,7 +28,7 @@ def write_line(text: str, *, flush: bool = False) -> None:
 def as_json(entry: Entry) -> dict[str, object]:
     """For programs.  A value that is no UTF-8 is `value_base64`, and such a key `key_base64`."""
     data: dict[str, object] = {**text_or_base64("key", key_of(entry.key)), **text_or_base64("value", entry.value)}
-    data |= {"revision": entry.revision, "created_revision": entry.create_revision, "version": entry.version}
+    data |= {"revision": entry.revision, "create_revision": entry.create_revision, "version": entry.version}
     return data | ({"lease": f"{entry.lease:x}"} if entry.lease else {})
 
 
