@@ -49,7 +49,7 @@ LABORATORY = {"checking", "simulation", "comparison"}
 LABORATORY_COMMANDS = {
     "quorate.cli.availability",
     *("quorate.cli.check", "quorate.cli.simulate"),
-    *(f"quorate.cli.compare{part}" for part in ("", "_plot", "_real", "_report", "_tables")),
+    *(f"quorate.cli.compare{part}" for part in ("", "_real", "_report", "_tables")),
 }
 """The only modules outside the laboratory that may import it: nothing that runs in production does."""
 

@@ -11,7 +11,7 @@ from quorate.cli.errors import CommandError
 from quorate.cli.store import EXIT_CODES, Cluster, cluster_options, not_empty, on_cluster
 
 if TYPE_CHECKING:
-    from quorate.cli.interface import Store
+    from quorate.cli.store import Store
 
 EPILOG = f"""\b
 Examples:

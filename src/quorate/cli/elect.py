@@ -12,7 +12,7 @@ from quorate.cli.holding import EXIT_CODES, PROMISE, Lost, Task, run_while_held,
 from quorate.cli.store import Cluster, NoAnswer, cluster_options
 
 if TYPE_CHECKING:
-    from quorate.cli.interface import Held, Store
+    from quorate.cli.store import Held, Store
 
 PAUSE_S: Final = 1.0
 """Before it stands again: a command that fails at once must not keep the cluster busy."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from quorate.cli.guard import Guard
 
 if TYPE_CHECKING:
-    from quorate.cli.interface import Held
+    from quorate.cli.store import Held
 
 ASK_SHARE: Final = 0.2
 """The command gets SIGTERM when this share of the time to live is left by the client's clock."""

@@ -18,7 +18,7 @@ from quorate.cli.guard import Guard
 from quorate.cli.store import ENVIRONMENT, Cluster, Command, end_by, not_empty, on_cluster
 
 if TYPE_CHECKING:
-    from quorate.cli.interface import Held, Store
+    from quorate.cli.store import Held, Store
     from quorate.client.interrupt import Interruptible
 
 EXIT_NOT_ACQUIRED: Final = 124

@@ -12,7 +12,7 @@ from quorate.cli.holding import EXIT_CODES, PROMISE, Task, run_while_held, task_
 from quorate.cli.store import Cluster, cluster_options
 
 if TYPE_CHECKING:
-    from quorate.cli.interface import Held
+    from quorate.cli.store import Held
 
 PATIENCE_S: Final = 1.0
 EPILOG = f"""\b

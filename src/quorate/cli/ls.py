@@ -12,7 +12,7 @@ from quorate.cli.store import EXIT_CODES, Cluster, cluster_options, on_cluster
 from quorate.cli.tables import show_bytes
 
 if TYPE_CHECKING:
-    from quorate.cli.interface import Store
+    from quorate.cli.store import Store
 
 EPILOG = f"""\b
 Examples:

@@ -5,7 +5,7 @@
     def size(cluster: Cluster) -> None:
         entry = on_cluster(cluster, lambda store: store.get("motd"))
 
-Keys of Quorate and etcd and znodes of ZooKeeper look the same to a command: both are a Store (`interface.py`).
+Keys of Quorate and etcd and znodes of ZooKeeper look the same to a command: both are a `Store`.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ import functools
 import os
 import signal
 import socket
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeVar
 
 import click
 
@@ -28,8 +28,39 @@ from quorate.cli.here import DATA, endpoints_here
 if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
 
-    from quorate.cli.interface import Store
+    from quorate.client.recipes.line import Contender
     from quorate.client.settings import ClientOptions
+    from quorate.client.values import Change, Entry
+
+    # Defined only for type checkers, because creating a Protocol class adds to the startup time of every command.
+    class Held(Protocol):
+        """A lock or a leadership."""
+
+        @property
+        def token(self) -> int: ...
+        @property
+        def remaining(self) -> float: ...
+        def on_lost(self, callback: Callable[[], object]) -> None: ...
+        async def acquire(self) -> int: ...
+        async def release(self) -> None: ...
+        async def holders(self) -> list[Contender]: ...
+
+    class Store(Protocol):
+        """What commands need of `AsyncClient` and `AsyncZnodes`.  They raise the errors of `quorate.errors`."""
+
+        @property
+        def server(self) -> str: ...
+        async def get(self, key: str, *, revision: int = 0) -> Entry | None: ...
+        async def put(self, key: str, value: bytes) -> int: ...
+        async def create(self, key: str, value: bytes) -> int: ...
+        async def replace(self, entry: Any, value: bytes) -> int: ...
+        async def delete(self, key: str) -> bool: ...
+        async def delete_prefix(self, prefix: str) -> int: ...
+        def scan(self, prefix: str = "", *, keys_only: bool = False) -> AsyncIterator[Entry]: ...
+        def watch(self, key: str, *, prefix: bool = False, revision: int = 0) -> AsyncIterator[Change]: ...
+        def lock(self, name: str, *, ttl: float, timeout: float | None = None) -> Held: ...
+        def election(self, name: str, *, ttl: float, timeout: float | None = None) -> Held: ...
+
 
 ENVIRONMENT: Final = "QUORATE_URL"
 ZOOKEEPER: Final = "zookeeper://"

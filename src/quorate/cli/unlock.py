@@ -12,7 +12,7 @@ from quorate.cli.errors import CommandError
 from quorate.cli.store import ZOOKEEPER, Cluster, cluster_options, not_empty, on_cluster
 
 if TYPE_CHECKING:
-    from quorate.cli.interface import Store
+    from quorate.cli.store import Store
     from quorate.client.asynchronous import AsyncClient
     from quorate.client.recipes.holding import AsyncBaseLock
     from quorate.client.recipes.line import Contender

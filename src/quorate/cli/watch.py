@@ -17,7 +17,7 @@ from quorate.client.interrupt import Interruptible
 from quorate.client.values import Change
 
 if TYPE_CHECKING:
-    from quorate.cli.interface import Store
+    from quorate.cli.store import Store
 
 EPILOG = f"""\b
 Examples:
