@@ -73,7 +73,9 @@ def test_who_does_not_know_it_hears_nothing(secret: bytes | None, caplog: pytest
     assert zero.gate.admitted == one.gate.admitted == []
     assert zero.gate.refusals == [], "not even that it is refused"
     logged = [record.getMessage() for record in caplog.records]
-    assert any("refused a peer connection" in line and "give every node the same `secret`" in line for line in logged)
+    assert any(
+        "refused a peer connection" in line and "give every node the same `secret_file`" in line for line in logged
+    )
     asking: Handshake = RememberingGate(identity(7), secret=secret).handshake
     with pytest.raises(HandshakeRefused, match="closed the connection"):
         simulation.run(elsewhere(simulation), probe((HOSTS[1], PORT), asking, 5))

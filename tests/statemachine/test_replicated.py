@@ -99,7 +99,7 @@ def test_a_node_that_leads_is_stopped_and_comes_back(protocol: str) -> None:
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_a_whole_cluster_goes_on_where_it_was_from_snapshot_and_log(protocol: str) -> None:
     async def shop() -> None:
-        async with quorate.embedded_cluster(Stock, protocol=protocol, snapshot_log_bytes=1 << 18) as cluster:
+        async with quorate.embedded_cluster(Stock, protocol=protocol, snapshot_threshold_bytes=1 << 18) as cluster:
             filling = "x" * 40_000
             for number in range(12):
                 await cluster[number % 3].submit(Stock.add, f"{number} {filling}")
@@ -134,7 +134,7 @@ def test_a_replica_that_a_query_has_changed_is_stopped_and_filled_anew() -> None
 
 def test_what_a_class_holds_is_the_same_after_a_restart_from_a_snapshot() -> None:
     async def bank() -> None:
-        async with quorate.embedded_cluster(Bank, nodes=1, snapshot_log_bytes=1 << 18) as (node,):
+        async with quorate.embedded_cluster(Bank, nodes=1, snapshot_threshold_bytes=1 << 18) as (node,):
             await node.submit(Bank.enter, Company("ann", ("x", "y")), 9)
             for number in range(12):
                 await node.submit(Bank.enter, Account(f"{number} {'x' * 40_000}"), number)
@@ -457,7 +457,7 @@ def test_nodes_speak_tls_and_know_a_secret(tmp_path: Path, peers: Peers) -> None
     def one(node: int, **changes: Any) -> quorate.AsyncReplicated[Stock]:
         certificate = authority.issue("node", str(node), ["127.0.0.1"], 1)
         tls = (certificate, certificate.with_suffix(".key"), tmp_path / "ca.pem")
-        given: dict[str, Any] = {"tls": tls, "secret": tmp_path / "secret", **changes}
+        given: dict[str, Any] = {"tls": tls, "secret_file": tmp_path / "secret", **changes}
         return quorate.AsyncReplicated(Stock, node=node, members=members, data_dir=tmp_path / f"{node}", **given)
 
     async def shop() -> None:
@@ -520,7 +520,7 @@ def test_a_snapshot_that_does_not_fit_the_class_is_no_damage(tmp_path: Path, pee
 
     def node_with(machine: type[Stock]) -> quorate.AsyncReplicated[Stock]:
         return quorate.AsyncReplicated(
-            machine, node=0, members=members, data_dir=tmp_path, name="shop", snapshot_log_bytes=1 << 18
+            machine, node=0, members=members, data_dir=tmp_path, name="shop", snapshot_threshold_bytes=1 << 18
         )
 
     async def shop() -> None:
@@ -545,7 +545,7 @@ def test_a_state_that_cannot_be_written_is_told_in_the_log(tmp_path: Path, caplo
 
     async def shop() -> None:
         with caplog.at_level(logging.ERROR, "quorate"):
-            async with quorate.embedded_cluster(Careless, nodes=1, snapshot_log_bytes=1 << 18) as (node,):
+            async with quorate.embedded_cluster(Careless, nodes=1, snapshot_threshold_bytes=1 << 18) as (node,):
                 with pytest.raises(quorate.InvalidState, match=r"got `object` - at `items\['spoilt'\]`"):
                     await node.submit(Careless.spoil)
                 while "the state of Careless cannot be written" not in caplog.text:

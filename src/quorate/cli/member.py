@@ -420,7 +420,7 @@ def how_to_start(node: int, address: Address, members: Members, status: NodeStat
     if not template["services"]:
         return (
             f"Start your program with the same `Replicated` arguments as on node {status.node}, including `tls` and "
-            f"`secret`, but with node={node}, join=True, an empty `data` directory, and itself in `members`."
+            f"`secret_file`, but with node={node}, join=True, an empty `data_dir`, and itself in `members`."
         )
     peers = {m.node: parse_address(m.peer) for m in members.members if m.node != node and not m.leaving}
     admins = [admin for m in members.members if m.node != node and (admin := admin_of(m)) is not None]

@@ -305,7 +305,7 @@ def _decode_hello(body: bytes, local: LocalIdentity) -> Hello:
     try:
         if _FRAME.decode(body).type == "opening":
             raise HandshakeRefused(
-                "the dialling node has a secret, this one has none: give every node the same `secret`"
+                "the dialling node has a secret, this one has none: give every node the same `secret_file`"
             )
         # Of another version no more is read than that: the rest may mean anything.
         preamble = _PREAMBLE.decode(body)

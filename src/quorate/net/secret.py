@@ -25,7 +25,7 @@ import msgspec
 from quorate.net.handshake_messages import ANY_NODE, HandshakeRefused
 
 NONCE_BYTES: Final = 16
-_NOT_KNOWN: Final = "it does not know this cluster's secret: give every node the same `secret`"
+_NOT_KNOWN: Final = "it does not know this cluster's secret: give every node the same `secret_file`"
 
 
 class Opening(msgspec.Struct, frozen=True, tag="opening"):

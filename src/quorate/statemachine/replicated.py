@@ -76,8 +76,8 @@ class AsyncReplicated(Generic[M]):
     node.  Sizes are in bytes, times in milliseconds.
 
     On several machines the nodes need `tls`: paths of this node's certificate, its key and the authority's certificate,
-    as `quorate certs` makes them.  `insecure` allows them to speak in the clear all the same.  `secret` is the path of
-    a file that all nodes have alike: whoever does not know what stands in it is no peer.
+    as `quorate certs` makes them.  `insecure` allows them to speak in the clear all the same.  `secret_file` is the
+    path of a file that all nodes have alike: whoever does not know what stands in it is no peer.
 
     Raises TypeError where the class cannot be replicated, and CannotStart for settings that are wrong.
     """
@@ -94,11 +94,11 @@ class AsyncReplicated(Generic[M]):
         join: bool = False,
         admin: str | None = None,
         tls: tuple[str | os.PathLike[str], str | os.PathLike[str], str | os.PathLike[str]] | None = None,
-        secret: str | os.PathLike[str] | None = None,
+        secret_file: str | os.PathLike[str] | None = None,
         insecure: bool = False,
         election_timeout_ms: int = 300,
         max_command_bytes: int = 1 << 20,
-        snapshot_log_bytes: int = 64 << 20,
+        snapshot_threshold_bytes: int = 64 << 20,
     ) -> None:
         self._definition = Definition(factory)
         if protocol not in PROTOCOLS:
@@ -106,7 +106,7 @@ class AsyncReplicated(Generic[M]):
         for setting, value, least in (
             ("election_timeout_ms", election_timeout_ms, 50),
             ("max_command_bytes", max_command_bytes, 1),
-            ("snapshot_log_bytes", snapshot_log_bytes, 1 << 18),
+            ("snapshot_threshold_bytes", snapshot_threshold_bytes, 1 << 18),
         ):
             if value < least:
                 raise CannotStart(f"{setting} = {value}: must be at least {least}")
@@ -132,10 +132,10 @@ class AsyncReplicated(Generic[M]):
             join or None,
             TimingConfig(election_timeout_ms, heartbeat_interval_ms=election_timeout_ms * 4 // 15),
             LimitsConfig(leader_wait_timeout_ms=int(PATIENCE_S * 1000)),
-            StorageConfig(min(MAX_SEGMENT_BYTES, snapshot_log_bytes // 4), snapshot_log_bytes),
+            StorageConfig(min(MAX_SEGMENT_BYTES, snapshot_threshold_bytes // 4), snapshot_threshold_bytes),
             services=(),
             tls=TlsConfig(cert, key, ca=authority) if cert is not None and key is not None else None,
-            secret_file=Path(secret).absolute() if secret is not None else None,
+            secret_file=Path(secret_file).absolute() if secret_file is not None else None,
             insecure=LISTENERS if insecure else (),
         )
         self.leadership = _NOBODY
