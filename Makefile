@@ -39,7 +39,7 @@ help:
 	@echo "make campaigns simulate every protocol and service under all faults; run it after changing a node or the simulator"
 	@echo "make soak    many seeds of the simulator, each service and protocol, three nodes and five (SOAK_SEEDS=5000 SOAK_SEED=100000 for others)"
 	@echo "             then full load on three nodes: no election may happen        (SOAK_MINUTES=5 instead of 30)"
-	@echo "make lint    ruff and mypy only"
+	@echo "make lint    ruff, import-linter and mypy only"
 	@echo "make format  let ruff rewrite the code"
 	@echo "make bench   compare with ZooKeeper and etcd, speed and failover, and measure memory; needs scripts/install-peers.sh"
 	@echo "make dist    an sdist and wheels in dist/, for each Python on this machine one with compiled modules"
@@ -112,6 +112,7 @@ soak: $(VENV)/.stamp-dev
 lint: $(VENV)/.stamp-dev
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/lint-imports
 	$(BIN)/mypy
 
 .PHONY: format
@@ -134,7 +135,7 @@ dist:
 
 .PHONY: clean
 clean:
-	rm -rf $(VENV) src/quorate/compilation/built .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
+	rm -rf $(VENV) src/quorate/compilation/built .import_linter_cache .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
 	find src tests bench examples -name __pycache__ -prune -exec rm -rf {} +
 
 $(VENV)/.stamp-venv:

@@ -25,7 +25,7 @@ from kazoo.interfaces import IAsyncResult
 
 from etcd_cluster import CALL_SECONDS, PUT, RANGE, Calls, Done
 from helper import wait_for_begin
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 
 INTERVAL_S = 0.01
 VALUE = b"x" * 100

@@ -32,7 +32,7 @@ import h2load
 from cluster import BenchmarkError, Cluster, QuorateNodes, make_certificates, reported_errors, wait_idle
 from etcd_cluster import PUT, RANGE, TXN, Calls, EtcdCluster, etcd_mode, refused_is_an_error, status
 from h2load import Load, Shape
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 
 SMALL, LARGE = 100, 4096
 """Bytes of a value."""

@@ -18,7 +18,7 @@ import grpc
 from google.protobuf.message import Message
 
 from cluster import AUTHORITY, BenchmarkError, MissingPeer, free_ports, stop_process, wait_for_modes
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 
 PEER_DISTANCE = 1000
 CALL_SECONDS = 10.0

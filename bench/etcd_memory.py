@@ -19,7 +19,7 @@ import h2load
 from cluster import BenchmarkError, QuorateCluster
 from etcd_cluster import COMPACT, PUT, RANGE, Calls, refused_is_an_error, status
 from figures import MIB, Figure, Report, memory_mib
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 from raw import Connection
 
 VALUE_BYTES = 100

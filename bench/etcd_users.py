@@ -21,7 +21,7 @@ import h2load
 from cluster import QuorateNodes, cpu_seconds, reported_errors
 from etcd_cluster import PUT, RANGE, Calls, etcd_mode, refused_is_an_error
 from h2load import Shape
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 
 SHAPE = Shape(8, 32)
 KEY = b"key-0"

@@ -17,7 +17,7 @@ import msgspec
 
 from cluster import BenchmarkError
 from etcd_cluster import PUT, WATCH
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 from raw import Connection
 
 KEY = b"watched"

@@ -54,7 +54,7 @@ from etcd_cluster import TXN, Calls, etcd_mode
 from figures import memory_mib
 from helper import Helper, deaf_to_interrupts
 from objects import mode_of
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 from steady import NodeSample, is_led, look_at
 
 KEYS = 100_000

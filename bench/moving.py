@@ -21,11 +21,11 @@ from hashlib import sha256
 from pathlib import Path
 
 from cluster import cpu_seconds
-from quorate.services.etcd.bolt.writing import DatabaseWriter
-from quorate.services.etcd.database import buckets
-from quorate.services.etcd.store import Store
-from quorate.services.etcd.versions import Version
-from quorate.services.steps import finish
+from quorate.runtime.steps import finish
+from quorate.services.etcd.backup.bbolt.writer import DatabaseWriter
+from quorate.services.etcd.backup.bbolt_export import buckets
+from quorate.services.etcd.mvcc.key_value import Version
+from quorate.services.etcd.store.store import Store
 from tests.services.etcd.peer import Etcd, Peer, Quorate
 from tests.support.fixtures.client_servers import etcd_35
 

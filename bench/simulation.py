@@ -15,8 +15,8 @@ import os
 import time
 from dataclasses import replace
 
-from quorate.simulation.campaign import campaign
-from quorate.simulation.run import Options, draw_plan, run, run_seed
+from quorate.simulation.runner.campaign import campaign
+from quorate.simulation.runner.run import Options, draw_plan, run, run_seed
 
 TARGET = 30.0
 

@@ -36,8 +36,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from cluster import ADMIN_DISTANCE, START_SECONDS, BenchmarkError, QuorateNodes, reported_errors, wait_caught_up
 from failover import load
-from quorate.cli.progress import ProgressLine
-from quorate.cli.tables import render_table
+from quorate.cli.common.progress import ProgressLine
+from quorate.cli.common.tables import render_table
 
 SERVICES = ("zookeeper", "cluster")
 """The groups, by their service."""

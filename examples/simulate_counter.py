@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Iterator, Sequence
 
 from quorate.checking.history import Operation
-from quorate.simulation.own import ClientWorld, OutcomeUnknown, Refused, Simulate, StateMachineClient
+from quorate.simulation.user import ClientWorld, OutcomeUnknown, Refused, Simulate, StateMachineClient
 
 
 class Counter:

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Write the Python module of the etcd API's messages from src/quorate/services/etcd/etcd.proto.
+# Write the Python module of the etcd API's messages from src/quorate/wire/etcd/etcd.proto.
 #
 # What it writes is committed, so that nobody needs a protobuf compiler to install Quorate; a test sees that it is
 # current.  Another folder for the output: scripts/generate-protobuf.sh FOLDER
@@ -7,7 +7,7 @@
 # protoc's own Python code runs only with a protobuf library at least as new as protoc, and registers the messages where
 # an application registers its own.  So the module builds its classes itself, from the descriptor.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/../src/quorate/services/etcd"
+cd "$(dirname "${BASH_SOURCE[0]}")/../src/quorate/wire/etcd"
 python=${PYTHON:-../../../../.venv/bin/python}
 out=${1:-.}
 descriptors=$(mktemp)

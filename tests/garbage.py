@@ -1,7 +1,7 @@
 """For tests that something is freed without the garbage collector.
 
-A node may take up to an hour to free a long-lived cycle (`quorate.node.collector`), so connections and calls, which can
-hold large buffers, should not form any.
+A node may take up to an hour to free a long-lived cycle (`quorate.node.host.gc_tuning`), so connections and calls,
+which can hold large buffers, should not form any.
 """
 
 from __future__ import annotations

@@ -1,13 +1,14 @@
-"""The rules of the house, read off the source: who imports whom, what is pure, how large things are.
+"""Structural rules for the source: purity, module-level state and size limits.
 
-Each rule is a function from a module's syntax tree to findings, so that each is also shown
-a snippet that breaks it: a rule that cannot fail would be worth nothing.
+Each rule is a function from a module's syntax tree to findings, and is also tested on a snippet that violates it.
+The rules about which package may import which are import-linter contracts in `pyproject.toml`.
 """
 
 from __future__ import annotations
 
 import ast
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache, cached_property
@@ -19,50 +20,14 @@ from tests.support.paths import ROOT
 
 SOURCE = ROOT / "src"
 
-LAYERS = (
-    {"_version", "holders", "random_source"},
-    {"availability", "certificates", "clocks", "compilation", "encoding", "errors", "formats", "logs", "quorums"},
-    {"consensus", "objects", "transactions"},
-    {"storage"},
-    {"net"},
-    {"pages"},
-    {"services"},
-    {"node"},
-    {"client", "statemachine"},
-    {"testing"},
-    {"checking"},
-    {"simulation"},
-    {"comparison"},
-    {"cli"},
-)
-"""Parts of `quorate`, lowest first.  A part imports itself and lower layers, never a neighbour or upwards."""
-
-SERVICE_REGISTRY = "quorate.node.process"
-"""The only module outside a service that may import it: where a node's services are chosen."""
-
-SHARED_BY_SERVICES = ("interface", "keepalive", "showcase", "sorted_keys", "steps")
-
-NODES_OWN_SERVICE = "cluster"
-"""A node knows this one by name: the group that owns the members is part of the node (DESIGN.md section 4)."""
-
-LABORATORY = {"checking", "simulation", "comparison"}
-LABORATORY_COMMANDS = {
-    "quorate.cli.availability",
-    *("quorate.cli.check", "quorate.cli.simulate"),
-    *(f"quorate.cli.compare{part}" for part in ("", "_real", "_report", "_tables")),
-}
-"""The only modules outside the laboratory that may import it: nothing that runs in production does."""
-
-TOP_MODULES = {"quorate", "quorate.__main__"}
-"""Modules in no layer.  The package itself imports only its version; `__main__` imports the command line."""
-
 LAZY = {("quorate", "importlib")}
 """The names that users take from the package itself are imported when they ask, so not by importing it."""
 
 PURE_PATTERN = re.compile(
-    r"quorate\.(consensus|transactions|availability|clocks|errors|formats|quorums|net\.http2)\b.*|quorate\.services\.\w+\.store"
-    r"|quorate\.statemachine\.(commands|data|machine|store)"
+    r"quorate\.(consensus|textbook|errors|net\.http2|services\.\w+\.(store|mvcc))\b.*"
+    r"|quorate\.statemachine\.(base|commands|state_codec|store)"
 )
+"""Modules that must be deterministic and free of I/O, together with everything that they import."""
 
 PURE_LIBRARY = {
     *("__future__", "abc", "array", "base64", "bisect", "collections", "copy", "dataclasses", "enum", "functools"),
@@ -94,9 +59,10 @@ MUTABLE_CALLS = {
     *("array", "count", "cycle", "iter", "WeakKeyDictionary", "WeakValueDictionary", "WeakSet"),
 }
 
-MUTABLE_EXCEPTIONS = {("quorate.client.session", "_BY_LEASE")}
+MUTABLE_EXCEPTIONS = {("quorate.client.shared.session", "_BY_LEASE")}
 """Process-wide state that is allowed.  Each one's docstring says why."""
 
+MAX_PACKAGE_MODULES = 15
 MAX_FUNCTION_LINES = 80
 
 
@@ -159,46 +125,6 @@ def imports_of(module: Module, known: Mapping[str, Module] = MODULES) -> Iterato
             for alias in node.names:
                 inner = f"{base}.{alias.name}"
                 yield (inner if inner in known else base), node.lineno
-
-
-def layer_of(name: str) -> int | None:
-    part = name.split(".")[1] if "." in name else ""
-    return next((rank for rank, layer in enumerate(LAYERS) if part in layer), None)
-
-
-def wrong_directions(module: Module, known: Mapping[str, Module] = MODULES) -> Iterator[str]:
-    own = layer_of(module.name)
-    for target, line in imports_of(module, known):
-        if target.split(".")[0] != "quorate":
-            continue
-        place = f"{module.name}:{line} imports {target}"
-        if module.name in TOP_MODULES:
-            if module.name == "quorate" and target != "quorate._version":
-                yield f"{place}: the package itself imports nothing, because every module imports it"
-            continue
-        other = layer_of(target)
-        if other is None:
-            if target != "quorate":
-                yield f"{place}, which is in no layer of LAYERS"
-            continue
-        assert own is not None, f"{module.name} is in no layer of LAYERS"
-        source_part, target_part = module.name.split(".")[1], target.split(".")[1]
-        if other > own or (other == own and source_part != target_part):
-            yield f"{place}: imports point downward only"
-        if target_part in LABORATORY and source_part not in LABORATORY and module.name not in LABORATORY_COMMANDS:
-            yield f"{place}: only the commands of the laboratory may"
-        known_services = (None, service_of(module.name), NODES_OWN_SERVICE if source_part == "node" else None)
-        foreign_service = service_of(target) not in known_services
-        if foreign_service and source_part in ("services", "node") and module.name != SERVICE_REGISTRY:
-            yield f"{place}: only {SERVICE_REGISTRY} knows services by name"
-
-
-def service_of(name: str) -> str | None:
-    """`zookeeper` for `quorate.services.zookeeper.tree`; None for what services share and for other parts."""
-    parts = name.split(".")
-    if parts[:2] != ["quorate", "services"] or len(parts) < 3 or parts[2] in SHARED_BY_SERVICES:
-        return None
-    return parts[2]
 
 
 def pure_closure(known: Mapping[str, Module] = MODULES) -> dict[str, str]:
@@ -281,6 +207,14 @@ def is_mutable(value: ast.expr) -> bool:
     return False
 
 
+def oversized_packages(modules: Mapping[str, Module]) -> Iterator[str]:
+    """Yield a finding for each package with too many modules, not counting subpackages and `__init__.py`."""
+    sizes = Counter(name.rpartition(".")[0] for name, module in modules.items() if not module.is_package)
+    for package, size in sizes.items():
+        if size > MAX_PACKAGE_MODULES:
+            yield f"{package} has {size} modules, more than {MAX_PACKAGE_MODULES}"
+
+
 def house_rules(module: Module) -> Iterator[str]:
     for number, line in enumerate(module.text.splitlines(), 1):
         if re.search(r"#.*\b(TO" + r"DO|FIX" + r"ME|XX" + r"X)\b", line):
@@ -321,16 +255,22 @@ def report(findings: list[str]) -> None:
 
 
 def test_there_is_something_to_check() -> None:
-    assert {"quorate.consensus.replica", "quorate.node.config", "quorate.cli.main"} <= MODULES.keys()
+    assert {"quorate.consensus.api.replica", "quorate.node.config.config", "quorate.cli.main"} <= MODULES.keys()
 
 
-def test_imports_point_downward() -> None:
-    check(wrong_directions, MODULES)
+def test_root_package_imports_no_submodule() -> None:
+    """Importing any module runs `quorate/__init__.py`, so its exports must stay lazy."""
+    imported = {target for target, _ in imports_of(MODULES["quorate"]) if target.startswith("quorate.")}
+    assert imported <= {"quorate._version"}
+
+
+def test_packages_are_small() -> None:
+    report(list(oversized_packages(MODULES)))
 
 
 def test_pure_packages_are_pure() -> None:
     closure = pure_closure()
-    assert "quorate.consensus.replica" in closure
+    assert "quorate.consensus.api.replica" in closure
     report(
         [
             f"{finding} (it must be pure: {why})"
@@ -356,52 +296,10 @@ def test_tests_do_not_sleep() -> None:
 # --- every rule can fail ---------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("name", "text"),
-    [
-        ("quorate.consensus.raft.core", "from quorate.storage import disk"),
-        ("quorate.storage.log", "import quorate.net.links"),
-        ("quorate.services.interface", "from quorate.node.config import NodeConfig"),
-        ("quorate.services.etcd.store", "from quorate.services.zookeeper import tree"),
-        ("quorate.services.keepalive.clock", "from quorate.services.zookeeper import tree"),
-        ("quorate.node.group", "def late():\n    from quorate.services.zookeeper import store"),
-        ("quorate.node.group", "from quorate import cli"),
-        ("quorate.node.group", "from ..cli import main"),
-        ("quorate.cli.up", "from quorate.simulation import loop"),
-        ("quorate.cli.main", "from quorate.checking.linearizability import check"),
-        ("quorate.node.group", "from quorate.checking import history"),
-        ("quorate.checking.history", "from quorate.simulation import loop"),
-        ("quorate.simulation.run", "from quorate.comparison import profiles"),
-        ("quorate.cli.status", "from quorate.comparison.commits import Times"),
-        ("quorate.cli.up", "import quorate.nowhere"),
-        ("quorate", "from quorate.client import connect"),
-        ("quorate", "if DEBUG:\n    from quorate.client import connect"),
-    ],
-)
-def test_a_wrong_import_is_found(name: str, text: str) -> None:
-    known = {**MODULES, "quorate.cli": Module("quorate.cli", ""), "quorate.simulation.loop": Module("x", "")}
-    assert list(wrong_directions(Module(name, text, name == "quorate"), known))
-
-
-@pytest.mark.parametrize(
-    ("name", "text"),
-    [
-        ("quorate.consensus.raft.core", "from quorate.consensus.replica import Replica\nimport math"),
-        ("quorate.storage.log", "from quorate.consensus import records"),
-        ("quorate.services.zookeeper.door", "from quorate.services.zookeeper import store"),
-        ("quorate.services.zookeeper.door", "from quorate.services.keepalive import clock"),
-        ("quorate.node.process", "from quorate.services.zookeeper import store"),
-        ("quorate.node.group", "from quorate.services.interface import Door"),
-        ("quorate.cli.node", "from quorate.node.process import run_node"),
-        ("quorate.simulation.loop", "from quorate.node.process import run_node"),
-        ("quorate.simulation.run", "from quorate.checking.linearizability import check"),
-        ("quorate.cli.check", "from quorate.checking.linearizability import check"),
-        ("quorate.cli.simulate", "from quorate.simulation import loop"),
-        ("quorate", "if TYPE_CHECKING:\n    from quorate.client import connect"),
-    ],
-)
-def test_a_right_import_is_left_alone(name: str, text: str) -> None:
-    assert not list(wrong_directions(Module(name, text)))
+def test_oversized_package_is_found() -> None:
+    names = [f"package.module{number}" for number in range(MAX_PACKAGE_MODULES + 1)]
+    assert list(oversized_packages({name: Module(name, "") for name in names}))
+    assert not list(oversized_packages({name: Module(name, "") for name in names[1:]}))
 
 
 @pytest.mark.parametrize(
@@ -413,7 +311,7 @@ def test_a_right_import_is_left_alone(name: str, text: str) -> None:
     ],
 )
 def test_an_impurity_is_found(text: str) -> None:
-    assert list(impurities(Module("quorate.consensus.replica", text)))
+    assert list(impurities(Module("quorate.consensus.api.replica", text)))
 
 
 def test_impurity_is_found_through_imports() -> None:
@@ -423,15 +321,15 @@ def test_impurity_is_found_through_imports() -> None:
             Module("quorate", "", is_package=True),
             Module("quorate.services", "", is_package=True),
             Module("quorate.services.zookeeper", "import socket", is_package=True),
-            Module("quorate.services.zookeeper.store", "from quorate.services.zookeeper.tree import Tree"),
-            Module("quorate.services.zookeeper.tree", "import time"),
-            Module("quorate.services.zookeeper.door", "import asyncio"),
+            Module("quorate.services.zookeeper.store.store", "from quorate.services.zookeeper.store.tree import Tree"),
+            Module("quorate.services.zookeeper.store.tree", "import time"),
+            Module("quorate.services.zookeeper.frontend", "import asyncio"),
         ]
     }
     closure = pure_closure(modules)
-    assert "quorate.services.zookeeper.door" not in closure
+    assert "quorate.services.zookeeper.frontend" not in closure
     found = {name for name in closure if list(impurities(modules[name], modules))}
-    assert found == {"quorate.services.zookeeper", "quorate.services.zookeeper.tree"}
+    assert found == {"quorate.services.zookeeper", "quorate.services.zookeeper.store.tree"}
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.availability import (
+from quorate.consensus.registry import PROTOCOLS
+from quorate.textbook.availability import (
     MOST_NODES,
     AvailabilityError,
     Direct,
@@ -28,7 +29,6 @@ from quorate.availability import (
     textbook_undecided,
     undecided,
 )
-from quorate.consensus.protocols import PROTOCOLS
 from tests.consensus.script import Script
 
 WAYS: dict[str, type[Direct] | type[Relayed]] = {"direct": Direct, "relayed": Relayed}

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from quorate.clocks import LamportClock, LamportStamp, Order, VectorClock
+from quorate.textbook.logical_clocks import LamportClock, LamportStamp, Order, VectorClock
 
 PROCESSES = ("p", "q", "r", "s")
 

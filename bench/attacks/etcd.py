@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 
 from attacks.target import Target
 from etcd_cluster import COMPACT, PUT, RANGE, TXN, Calls
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 
 FIRST, END = b"key/", b"key0"
 KEYS = 100_000

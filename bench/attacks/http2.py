@@ -13,7 +13,7 @@ from attacks.connections import Crowd
 from attacks.etcd import END, EVERYTHING, FIRST
 from attacks.target import Target
 from etcd_cluster import PUT, RANGE, WATCH
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 from raw import DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, Connection, http2_frame
 
 RST_STREAM, PING, CONTINUATION = 3, 6, 9

@@ -8,9 +8,9 @@ import struct
 import time
 
 from attacks.target import Target
-from quorate.services.zookeeper.errors import ErrorCode
-from quorate.services.zookeeper.jute import pack_buffer
-from quorate.services.zookeeper.protocol import REPLY_HEADER, REQUEST_HEADER, ConnectRequest, Op
+from quorate.wire.zookeeper.errors import ErrorCode
+from quorate.wire.zookeeper.jute import pack_buffer
+from quorate.wire.zookeeper.protocol import REPLY_HEADER, REQUEST_HEADER, ConnectRequest, Op
 
 CONNECT = pack_buffer(ConnectRequest(0, 30_000, 0, bytes(16)).encode())
 RETRY_S = 0.05

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from attacks.jute_session import Session, request
 from attacks.target import Target
-from quorate.services.zookeeper.protocol import (
+from quorate.wire.zookeeper.protocol import (
     ANYONE,
     MULTI_END,
     MULTI_HEADER,

@@ -2,9 +2,9 @@
 
     python examples/order_payment/order_payment.py
 
-Coordinator and participants are `quorate.transactions`; what is missing to run them is small, and all of it is here: a
-log that is synced, and a way to hand messages on.  Every host here has a file of its own.  The messages stay in this
-program, so that a crash can be put where it hurts.
+Coordinator and participants are `quorate.textbook.two_phase_commit`; what is missing to run them is small, and all of
+it is here: a log that is synced, and a way to hand messages on.  Every host here has a file of its own.  The messages
+stay in this program, so that a crash can be put where it hurts.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import tempfile
 from collections import deque
 from pathlib import Path
 
-from quorate.transactions import (
+from quorate.textbook.two_phase_commit import (
     Coordinator,
     CoordinatorConfig,
     CoordinatorState,
@@ -22,10 +22,10 @@ from quorate.transactions import (
     ParticipantConfig,
     ParticipantState,
 )
-from quorate.transactions.effects import Begin, Effects, Event, Persisted, Receive, Send, Tick
-from quorate.transactions.messages import Outcome
-from quorate.transactions.records import AnyRecord, Committed, decode_record, encode_record
-from quorate.transactions.table import Add, Create, Table, operation
+from quorate.textbook.two_phase_commit.effects import Begin, Effects, Event, Persisted, Receive, Send, Tick
+from quorate.textbook.two_phase_commit.messages import Outcome
+from quorate.textbook.two_phase_commit.records import AnyRecord, Committed, decode_record, encode_record
+from quorate.textbook.two_phase_commit.table import Add, Create, Table, operation
 
 TABLES = {"orders": {}, "stock": {"apples": 10}, "payment": {"ann": 100, "till": 0}}
 INTERVAL_MS = 500

@@ -224,7 +224,7 @@ def serve_page(scene: Scene, cluster: Cluster, port: int) -> ThreadingHTTPServer
             if self.path == "/":
                 self._send("text/html; charset=utf-8", (HERE / "page.html").read_bytes())
             elif (base := self.path.removeprefix("/")) in BASE:
-                self._send(BASE[base], files("quorate.pages").joinpath("base", base).read_bytes())
+                self._send(BASE[base], files("quorate.web").joinpath("base", base).read_bytes())
             else:
                 shown = {**asdict(scene), "groups": [asdict(group) for group in scene.groups()]}
                 self._send("application/json", json.dumps(shown).encode())

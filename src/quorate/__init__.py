@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 from quorate._version import __version__ as __version__
 
 if TYPE_CHECKING:
-    from quorate.client.asynchronous import AsyncClient
-    from quorate.client.blocking import Client
+    from quorate.client.async_client import AsyncClient
     from quorate.client.objects import AsyncObjects, Objects
     from quorate.client.recipes.job import AsyncJob, Job
     from quorate.client.recipes.lock import AsyncLock, Lock
     from quorate.client.recipes.queue import QueueEmpty
-    from quorate.client.values import Change, Entry
+    from quorate.client.shared.values import Change, Entry
+    from quorate.client.sync_client import Client
     from quorate.errors import (
         CallFailed,
         CannotStart,
@@ -37,12 +37,12 @@ if TYPE_CHECKING:
         StateMachineFailed,
         Unavailable,
     )
-    from quorate.objects.object import Object
-    from quorate.objects.transaction import Transaction, transaction
-    from quorate.statemachine.blocking import Replicated
+    from quorate.objects.model.object import Object
+    from quorate.objects.model.transaction import Transaction, transaction
+    from quorate.statemachine.base import StateMachine, command
     from quorate.statemachine.embedded import embedded_cluster
-    from quorate.statemachine.machine import StateMachine, command
     from quorate.statemachine.replicated import AsyncReplicated
+    from quorate.statemachine.sync_replicated import Replicated
     from quorate.testing.server import Server
 
 _HOMES = MappingProxyType(
@@ -64,26 +64,26 @@ _HOMES = MappingProxyType(
             ),
             "quorate.errors",
         ),
-        "AsyncClient": "quorate.client.asynchronous",
+        "AsyncClient": "quorate.client.async_client",
         "AsyncJob": "quorate.client.recipes.job",
         "AsyncLock": "quorate.client.recipes.lock",
         "AsyncObjects": "quorate.client.objects",
-        "Replicated": "quorate.statemachine.blocking",
-        "Change": "quorate.client.values",
-        "Client": "quorate.client.blocking",
-        "Entry": "quorate.client.values",
+        "Replicated": "quorate.statemachine.sync_replicated",
+        "Change": "quorate.client.shared.values",
+        "Client": "quorate.client.sync_client",
+        "Entry": "quorate.client.shared.values",
         "Job": "quorate.client.recipes.job",
         "Lock": "quorate.client.recipes.lock",
-        "Object": "quorate.objects.object",
+        "Object": "quorate.objects.model.object",
         "Objects": "quorate.client.objects",
         "QueueEmpty": "quorate.client.recipes.queue",
         "AsyncReplicated": "quorate.statemachine.replicated",
         "Server": "quorate.testing.server",
-        "StateMachine": "quorate.statemachine.machine",
-        "Transaction": "quorate.objects.transaction",
-        "command": "quorate.statemachine.machine",
+        "StateMachine": "quorate.statemachine.base",
+        "Transaction": "quorate.objects.model.transaction",
+        "command": "quorate.statemachine.base",
         "embedded_cluster": "quorate.statemachine.embedded",
-        "transaction": "quorate.objects.transaction",
+        "transaction": "quorate.objects.model.transaction",
     }
 )
 """Name -> the module that has it, imported when somebody asks: every module of Quorate imports this one first."""

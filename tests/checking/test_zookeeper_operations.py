@@ -8,7 +8,7 @@ from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import KV
 from quorate.checking.zookeeper.operations import operations
 from quorate.checking.zookeeper.records import BAD_VERSION, NO_NODE, NODE_EXISTS, Kind, Part
-from quorate.services.zookeeper.errors import ErrorCode
+from quorate.wire.zookeeper.errors import ErrorCode
 from tests.checking.zookeeper_log import Log
 
 

@@ -19,8 +19,8 @@ from quorate.checking.zookeeper.records import (
     Watch,
     WatchKind,
 )
-from quorate.services.zookeeper.errors import ErrorCode
-from quorate.services.zookeeper.protocol import EventType
+from quorate.wire.zookeeper.errors import ErrorCode
+from quorate.wire.zookeeper.protocol import EventType
 from tests.checking.zookeeper_log import Log
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from quorate.checking.zookeeper.promise import findings
+from quorate.checking.zookeeper.check import findings
 from quorate.checking.zookeeper.records import (
     NO_NODE,
     OK,

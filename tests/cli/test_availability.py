@@ -261,8 +261,8 @@ def test_a_plot_of_what_never_changes(never: str, tmp_path: Path) -> None:
 
 def test_curves_meet_the_table(tmp_path: Path) -> None:
     """What is drawn at a failure is what the table says of it."""
-    from quorate.cli.availability import choose_decisions, compute, sweep
-    from quorate.cli.availability_graph import Description
+    from quorate.cli.lab.availability import choose_decisions, compute, sweep
+    from quorate.cli.lab.availability_graph import Description
 
     description = Description(4, None, own_node_failure={3: 0.3})
     decisions = choose_decisions(4, 0, [])

@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner
 from cryptography import x509
 
-from quorate.certificates import holder_of, load
 from quorate.cli.main import main
-from quorate.holders import Holder
+from quorate.security.ca import holder_of, load
+from quorate.security.certificate_identity import Holder
 
 
 def certs(folder: Path, *arguments: str) -> str:

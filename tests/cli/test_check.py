@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from quorate.cli.check import EPILOG
+from quorate.cli.lab.check import EPILOG
 from quorate.cli.main import main
 
 VALID = """\
@@ -126,7 +126,7 @@ def test_a_bug_is_not_taken_for_an_invalid_history(monkeypatch: pytest.MonkeyPat
     def check_history(*_: object) -> None:
         raise RecursionError("too deep")
 
-    monkeypatch.setattr("quorate.cli.check.check_history", check_history)
+    monkeypatch.setattr("quorate.cli.lab.check.check_history", check_history)
     result = check("-", "--model", "kv", stdin=VALID)
     assert result.exit_code == 2
     assert "Error: standard input: quorate has a bug with this history: RecursionError('too deep')" in result.output

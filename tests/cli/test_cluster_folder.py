@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cli.cluster_folder import (
+from quorate.cli.common.cluster_dir import (
     SECRETS,
     locked_folder,
     node_folder,
@@ -15,7 +15,7 @@ from quorate.cli.cluster_folder import (
     remove_cluster,
     write_secrets,
 )
-from quorate.cli.errors import CommandError
+from quorate.cli.common.errors import CommandError
 
 MARK = """
 format = 3

@@ -14,10 +14,10 @@ from xml.etree import ElementTree
 import pytest
 from click.testing import CliRunner, Result
 
-from quorate.cli.compare import PROFILE_NAMES, VARIANT_NAMES
-from quorate.cli.compare_real import RealFigures, RealSize, measure_real, real_protocols
-from quorate.cli.compare_report import FIGURES, REPORT, as_json, write_report
-from quorate.cli.compare_tables import answers, introduction, sections_of
+from quorate.cli.lab.compare import PROFILE_NAMES, VARIANT_NAMES
+from quorate.cli.lab.compare_processes import RealFigures, RealSize, measure_real, real_protocols
+from quorate.cli.lab.compare_report import FIGURES, REPORT, as_json, write_report
+from quorate.cli.lab.compare_tables import answers, introduction, sections_of
 from quorate.cli.main import main
 from quorate.comparison.commits import CommitSize, Times
 from quorate.comparison.crashes import LIMIT_S, CrashFigures
@@ -184,7 +184,8 @@ def test_ctrl_c_leaves_no_process() -> None:
 
 
 INTERRUPTED = """
-from quorate.cli import main, progress
+from quorate.cli import main
+from quorate.cli.common import progress
 progress.LINE_S = 0.0
 main.main(["compare", "--profile", "continents", "--no-real"], prog_name="quorate")
 """

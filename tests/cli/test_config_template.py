@@ -15,9 +15,10 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from quorate.cli.access import Access
-from quorate.cli.cluster_view import ClusterView, view_members
-from quorate.cli.config_template import (
+from quorate.cli.common.cluster_status import ClusterView, view_members
+from quorate.cli.common.credentials import Access
+from quorate.cli.main import main
+from quorate.cli.ops.config_template import (
     NodeSpec,
     default_template,
     listening_addresses,
@@ -25,12 +26,11 @@ from quorate.cli.config_template import (
     render_node_config,
     start_command,
 )
-from quorate.cli.exposure import more_open
-from quorate.cli.main import main
-from quorate.cli.node import EPILOG
-from quorate.node.addresses import parse_address
-from quorate.node.config import NodeConfig, make_config, protections, refuse_exposed, settings_of
-from quorate.node.protection import is_loopback
+from quorate.cli.ops.exposure_check import more_open
+from quorate.cli.run.node import EPILOG
+from quorate.node.config.address import parse_address
+from quorate.node.config.config import NodeConfig, make_config, protections, refuse_exposed, settings_of
+from quorate.node.config.security import is_loopback
 from tests.cli.fake_nodes import cluster, status_of
 from tests.support.paths import ROOT
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cli.console import printed_link
-from quorate.node.addresses import Address
+from quorate.cli.ops.console import printed_link
+from quorate.node.config.address import Address
 
 
 @pytest.mark.parametrize(("mode", "logs_in"), [(0o600, True), (0o640, False), (0o604, False)])

@@ -13,8 +13,8 @@ from random import Random
 import pytest
 
 from quorate import Client, Server
-from quorate.client.etcd import EtcdClient
-from quorate.client.messages import CompactionRequest, PutRequest
+from quorate.client.etcd.client import EtcdClient
+from quorate.wire.etcd.messages import CompactionRequest, PutRequest
 from tests.cli.command import Process, ask, command, environment, in_terminal, run, running
 from tests.processes.cluster import PortReservation, eventually
 

@@ -8,10 +8,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
-from quorate.consensus.records import CompactedThrough, Entry, Record, SaveEntry, SaveState
-from quorate.storage.identity import Identity
-from quorate.storage.log import Log
-from quorate.storage.real_disk import RealDisk
+from quorate.consensus.api.records import CompactedThrough, Entry, Record, SaveEntry, SaveState
+from quorate.storage.datadir.metadata import Identity
+from quorate.storage.disk.posix import RealDisk
+from quorate.storage.wal.log import Log
 
 PAYLOADS = (b"first command", b"second command", b"third command")
 

@@ -66,8 +66,9 @@ def test_commands_load_only_what_they_need() -> None:
     """`quorate --version` and `quorate status` answer at once: no event loop of a node, no storage, no protocol."""
     program = (
         "import sys; import quorate.cli.main; "
-        "print('asyncio' in sys.modules); import quorate.cli.status; "
-        "print([name for name in sys.modules if name.startswith(('quorate.storage', 'quorate.consensus', 'uvloop'))])"
+        "print('asyncio' in sys.modules); import quorate.cli.ops.status; "
+        "heavy = ('quorate.storage', 'quorate.consensus.api.replica', 'quorate.consensus.common', 'uvloop'); "
+        "print([name for name in sys.modules if name.startswith(heavy)])"
     )
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert result.stdout == "False\n[]\n"

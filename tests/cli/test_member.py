@@ -16,7 +16,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
-from quorate.node.config import make_config
+from quorate.node.config.config import make_config
 from tests.cli.fake_nodes import CLUSTER_ID, cluster, http, listener, member_of, status_of
 
 

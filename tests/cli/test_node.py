@@ -12,8 +12,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
-from quorate.node.addresses import Address
-from quorate.node.config import NodeConfig
+from quorate.node.config.address import Address
+from quorate.node.config.config import NodeConfig
 
 FILE = """
 cluster = "lab"
@@ -34,7 +34,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[NodeConfig]:
         configs.append(config)
         return 5
 
-    monkeypatch.setattr("quorate.node.process.run_node", run_node)
+    monkeypatch.setattr("quorate.node.main.run_node", run_node)
     return configs
 
 
@@ -124,7 +124,8 @@ def test_a_malformed_set_option(tmp_path: Path, setting: str) -> None:
 def test_closing_the_pipe_stops_the_process() -> None:
     """What `--stop-with-fd` starts: SIGTERM to itself once the other end is closed."""
     program = (
-        "import sys; from quorate.cli.node import _stop_with; print('here', flush=True); _stop_with(int(sys.argv[1]))"
+        "import sys; from quorate.cli.run.node import _stop_with; "
+        "print('here', flush=True); _stop_with(int(sys.argv[1]))"
     )
     read_end, write_end = os.pipe()
     with subprocess.Popen(

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cli.node_log import shorten, tail
+from quorate.cli.run.node_log import shorten, tail
 
 
 def test_tail(tmp_path: Path) -> None:
@@ -18,8 +18,8 @@ def test_tail(tmp_path: Path) -> None:
 
 
 def test_a_long_log_is_shortened_under_the_hands_of_its_writer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.cli.node_log.LIMIT_BYTES", 20)
-    monkeypatch.setattr("quorate.cli.node_log.KEPT_BYTES", 10)
+    monkeypatch.setattr("quorate.cli.run.node_log.LIMIT_BYTES", 20)
+    monkeypatch.setattr("quorate.cli.run.node_log.KEPT_BYTES", 10)
     log = tmp_path / "node.log"
     with log.open("ab", buffering=0) as node:
         node.write(b"first\nsecond\nthird.\n")

@@ -11,10 +11,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
-from quorate.node.config import make_config
-from quorate.storage.identity import Identity
-from quorate.storage.real_disk import RealDisk
-from quorate.storage.set_aside import set_aside
+from quorate.node.config.config import make_config
+from quorate.storage.datadir.metadata import Identity
+from quorate.storage.datadir.quarantine import set_aside
+from quorate.storage.disk.posix import RealDisk
 from tests.node.survivors import CLUSTER_ID, INCARNATIONS, backup, leave
 from tests.node.test_recovery import zookeeper_state
 

@@ -13,12 +13,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 import quorate
-from quorate.cli.cluster_folder import node_folder
-from quorate.cli.errors import CommandError
+from quorate.cli.common.cluster_dir import node_folder
+from quorate.cli.common.errors import CommandError
 from quorate.cli.main import main
-from quorate.cli.serve import _check_fields
-from quorate.objects.code import Code
-from quorate.objects.offer import offer_of
+from quorate.cli.run.serve import _check_fields
+from quorate.objects.model.loader import Code
+from quorate.objects.model.schema import offer_of
 
 
 @pytest.fixture

@@ -19,14 +19,14 @@ from typing import cast
 import pytest
 from click.testing import CliRunner, Result
 
-from quorate.cli import simulate as command
+from quorate.cli.common.progress import ProgressLine
+from quorate.cli.lab import simulate as command
+from quorate.cli.lab.simulate import Laboratory
 from quorate.cli.main import main
-from quorate.cli.progress import ProgressLine
-from quorate.cli.simulate import Laboratory
-from quorate.simulation.campaign import Runner
-from quorate.simulation.plan import Injection, Plan, read_plan, write_plan
-from quorate.simulation.shrink import Progress
-from quorate.simulation.trace import Trace
+from quorate.simulation.runner.campaign import Runner
+from quorate.simulation.runner.shrink import Progress
+from quorate.simulation.runtime.plan import Injection, Plan, read_plan, write_plan
+from quorate.simulation.tracing.trace import Trace
 from tests.simulation.fake_runs import (
     CULPRIT,
     POISON,
@@ -362,7 +362,9 @@ def test_ctrl_c_while_shrinking_leaves_the_smallest_plan_so_far(
 
 
 INTERRUPTED = """
-from quorate.cli import main, progress, simulate
+from quorate.cli import main
+from quorate.cli.common import progress
+from quorate.cli.lab import simulate
 from tests.cli.test_simulate import FAULTS, draw, problem_of_injection
 from tests.simulation.fake_runs import run_without_end
 progress.LINE_S = 0.0

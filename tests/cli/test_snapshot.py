@@ -17,8 +17,8 @@ from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
 from quorate.storage.backup import inspect
-from quorate.storage.identity import Identity, UnfinishedRecovery
-from quorate.storage.real_disk import RealDisk
+from quorate.storage.datadir.metadata import Identity, UnfinishedRecovery
+from quorate.storage.disk.posix import RealDisk
 from tests.cli.fake_nodes import http, listener, status_of
 from tests.node.survivors import CLUSTER_ID, backup, leave
 from tests.node.test_recovery import files, zookeeper_state
@@ -240,7 +240,7 @@ def test_an_interrupted_restore_is_finished_by_the_same_command(
     for step in (
         "quorate.storage.rebuild.begin",
         "quorate.storage.rebuild.carry_out",
-        "quorate.storage.moves._move_all",
+        "quorate.storage.datadir.atomic_rename._move_all",
     ):
         with monkeypatch.context() as patch:
             patch.setattr(step, cut_off)

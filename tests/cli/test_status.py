@@ -10,15 +10,15 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner, Result
 
-from quorate.cli.access import Access
-from quorate.cli.admin import Endpoints, NodeAnswer, Unreachable, fetch_status
-from quorate.cli.cluster_folder import locked_folder, open_cluster, write_node_config
-from quorate.cli.endpoints import DEFAULT_ENDPOINTS, command_line, default_endpoints
-from quorate.cli.here import DATA, endpoints_here
-from quorate.cli.local_cluster import node_config
+from quorate.cli.common.admin_client import Endpoints, NodeAnswer, Unreachable, fetch_status
+from quorate.cli.common.cluster_dir import locked_folder, open_cluster, write_node_config
+from quorate.cli.common.credentials import Access
+from quorate.cli.common.discovery import DATA, endpoints_here
+from quorate.cli.common.endpoints import DEFAULT_ENDPOINTS, command_line, default_endpoints
+from quorate.cli.common.ports import BasePorts
 from quorate.cli.main import main
-from quorate.cli.ports import BasePorts
-from quorate.node.addresses import Address, parse_address
+from quorate.cli.run.local_cluster import node_config
+from quorate.node.config.address import Address, parse_address
 from quorate.testing.cluster import Cluster
 from tests.cli.fake_nodes import cluster, http, listener, status_of, with_etcd
 from tests.processes.cluster import eventually
@@ -187,7 +187,7 @@ def test_a_node_that_neither_the_command_nor_the_leader_reaches_is_a_partition()
         said["members"][2]["connected"] = False
         return said
 
-    with cluster(status) as admins, patch("quorate.cli.cluster_view.fetch_status", fetch):
+    with cluster(status) as admins, patch("quorate.cli.common.cluster_status.fetch_status", fetch):
         result = ask(admins[0])
     assert result.exit_code == 1
     assert "node 2 is down or partitioned" in result.output

@@ -15,8 +15,8 @@ from typing import ParamSpec
 
 import pytest
 
-from quorate.cli.node_log import LIMIT_BYTES, tail
-from quorate.cli.supervisor import NodeCommand, Supervisor
+from quorate.cli.run.node_log import LIMIT_BYTES, tail
+from quorate.cli.run.supervisor import NodeCommand, Supervisor
 
 Parameters = ParamSpec("Parameters")
 
@@ -177,7 +177,7 @@ async def test_a_node_that_does_not_stop_is_killed_by_a_second_stop(tmp_path: Pa
 
 @on_a_loop
 async def test_a_node_that_does_not_stop_in_time_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.cli.supervisor.STOP_GRACE_S", 0.1)
+    monkeypatch.setattr("quorate.cli.run.supervisor.STOP_GRACE_S", 0.1)
     starts = Starts(tmp_path)
     reports = Reports()
     supervisor = Supervisor(commands(tmp_path, [stubborn(starts)]), True, reports)
@@ -191,15 +191,15 @@ async def test_a_node_that_does_not_stop_in_time_is_killed(tmp_path: Path, monke
 def test_nodes_end_when_their_supervisor_is_killed(tmp_path: Path) -> None:
     """The pipe as the real `quorate node` watches it, without the node."""
     node = (
-        "import sys, threading, signal; from quorate.cli.node import _stop_with; "
+        "import sys, threading, signal; from quorate.cli.run.node import _stop_with; "
         "threading.Thread(target=_stop_with, args=(int(sys.argv[2]),), daemon=True).start(); "
         "print('here', flush=True); signal.pause()"
     )
     program = f"""
 import asyncio, sys
 from pathlib import Path
-from quorate.cli.node_log import tail
-from quorate.cli.supervisor import NodeCommand, Supervisor
+from quorate.cli.run.node_log import tail
+from quorate.cli.run.supervisor import NodeCommand, Supervisor
 
 async def main():
     log = Path({str(tmp_path / "node.log")!r})
@@ -227,7 +227,7 @@ asyncio.run(main())
 
 @on_a_loop
 async def test_a_log_that_grows_long_is_shortened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.cli.supervisor.LOG_CHECK_S", 0.01)
+    monkeypatch.setattr("quorate.cli.run.supervisor.LOG_CHECK_S", 0.01)
     starts = Starts(tmp_path)
     program = f"""if True:
         import os, signal, time

@@ -20,19 +20,19 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
-from quorate.cli.access import Access
-from quorate.cli.admin import NoAnswer, NodeAnswer, NodeStatus, fetch_status
-from quorate.cli.cluster_folder import ClusterMark, locked_folder, open_cluster, remove_cluster, write_node_config
-from quorate.cli.cluster_view import Agreement, ClusterView, NodeView
-from quorate.cli.errors import CommandError
-from quorate.cli.local_cluster import Formation, _is_worth_telling, news, node_config
+from quorate.cli.common.admin_client import NoAnswer, NodeAnswer, NodeStatus, fetch_status
+from quorate.cli.common.cluster_dir import ClusterMark, locked_folder, open_cluster, remove_cluster, write_node_config
+from quorate.cli.common.cluster_status import Agreement, ClusterView, NodeView
+from quorate.cli.common.credentials import Access
+from quorate.cli.common.errors import CommandError
+from quorate.cli.common.ports import BasePorts, check_ports
 from quorate.cli.main import main
-from quorate.cli.ports import BasePorts, check_ports
-from quorate.cli.up import what_to_try
-from quorate.logs import LogConfig
-from quorate.node.addresses import Address
-from quorate.node.config import load_config
-from quorate.node.protection import AdminConfig
+from quorate.cli.run.local_cluster import Formation, _is_worth_telling, news, node_config
+from quorate.cli.run.up import what_to_try
+from quorate.node.config.address import Address
+from quorate.node.config.config import load_config
+from quorate.node.config.security import AdminConfig
+from quorate.runtime.log_config import LogConfig
 from tests.cli.fake_nodes import status_of
 from tests.processes.cluster import eventually
 

@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-import quorate.client.blocking  # as with gunicorn's --preload, the import comes before the patching
+import quorate.client.sync_client  # as with gunicorn's --preload, the import comes before the patching
 
 # isort: split
 from gevent import monkey

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import quorate
-from quorate.client.etcd_errors import OutcomeUnknown
-from quorate.client.messages import TxnRequest, TxnResponse
+from quorate.client.etcd.errors import OutcomeUnknown
+from quorate.wire.etcd.messages import TxnRequest, TxnResponse
 
 
 def lose_answers(client: quorate.AsyncClient, every: int) -> list[int]:

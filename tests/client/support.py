@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
 
-from quorate.client.etcd import EtcdClient
-from quorate.client.messages import LeaseLeasesRequest, LeaseRevokeRequest
+from quorate.client.etcd.client import EtcdClient
+from quorate.wire.etcd.messages import LeaseLeasesRequest, LeaseRevokeRequest
 
 LIMIT_S = 20
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 import quorate
-from quorate.client.messages import WatchCreateRequest
+from quorate.wire.etcd.messages import WatchCreateRequest
 from tests.client.support import LIMIT_S, in_threads
 
 

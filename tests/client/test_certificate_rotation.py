@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from quorate.certificates import Authority
-from quorate.client.settings import tls_context
+from quorate.client.shared.config import tls_context
+from quorate.security.ca import Authority
 from tests.simulation.loops import BuildLoop, run
 
 

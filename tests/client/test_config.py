@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.client.messages import CompactionRequest
+from quorate.wire.etcd.messages import CompactionRequest
 
 LIMIT_S = 20
 

@@ -8,12 +8,12 @@ from random import Random
 
 import pytest
 
-from quorate.client import messages
-from quorate.client.etcd import ClientClosed, EtcdClient, NotDone, OutcomeUnknown, Watch
-from quorate.client.etcd_errors import error_for
-from quorate.net.grpc.client import NotSentError
+from quorate.client.etcd.client import ClientClosed, EtcdClient, NotDone, OutcomeUnknown, Watch
+from quorate.client.etcd.errors import error_for
+from quorate.net.grpc.client.channel import NotSentError
 from quorate.net.grpc.status import Code, GrpcError
-from quorate.services.etcd.errors import EtcdError
+from quorate.wire.etcd import messages
+from quorate.wire.etcd.errors import EtcdError
 from tests.services.etcd.peer import Etcd, require_etcd
 
 LIMIT_S = 30

@@ -8,17 +8,17 @@ from contextlib import asynccontextmanager
 from random import Random
 from typing import cast
 
-from quorate.client.etcd import EtcdClient
-from quorate.client.messages import PutRequest, PutResponse, ResponseHeader, WatchCreateRequest
-from quorate.net.grpc.calls import Call, ServerOptions, Unary
+from quorate.client.etcd.client import EtcdClient
+from quorate.net.grpc.api import Call, ServerOptions, Unary
 from quorate.net.grpc.framing import encode_message
-from quorate.net.grpc.server import GrpcServer
-from quorate.net.http2.codes import ErrorCode
+from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.http2.connection import Connection, Role
+from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import RequestReceived
+from quorate.net.http2.flow_control import ResponseForm
 from quorate.net.http2.headers import encode
 from quorate.net.http2.limits import Limits
-from quorate.net.http2.sending import ResponseForm
+from quorate.wire.etcd.messages import PutRequest, PutResponse, ResponseHeader, WatchCreateRequest
 
 LIMIT_S = 30
 

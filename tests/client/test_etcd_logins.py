@@ -9,12 +9,12 @@ from typing import cast
 
 import pytest
 
-from quorate.client.etcd_users import User
-from quorate.client.etcd_watches import NO_WATCH, Watches
-from quorate.client.messages import WatchCreateRequest, WatchResponse
-from quorate.net.grpc.client import Channel
+from quorate.client.etcd.auth import User
+from quorate.client.etcd.watch import NO_WATCH, Watches
+from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import Code, GrpcError
-from quorate.services.etcd.errors import EtcdError
+from quorate.wire.etcd.errors import EtcdError
+from quorate.wire.etcd.messages import WatchCreateRequest, WatchResponse
 
 
 class Refusing:

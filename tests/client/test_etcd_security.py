@@ -15,9 +15,9 @@ import pytest
 import uvloop
 
 import quorate
-from quorate.client.etcd import EtcdClient, NotDone
-from quorate.client.messages import LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest
-from quorate.services.etcd.errors import EtcdError
+from quorate.client.etcd.client import EtcdClient, NotDone
+from quorate.wire.etcd.errors import EtcdError
+from quorate.wire.etcd.messages import LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest
 from tests.net.grpc.test_tls import Certificates
 from tests.processes.cluster import Cluster, PortReservation
 from tests.services.etcd.peer import Etcd, Peer, Quorate, environment, require_etcd

@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
-from quorate.client.etcd import EtcdClient
-from quorate.client.etcd_errors import ClientClosed
-from quorate.client.follow import Keys, follow, follow_until
-from quorate.client.messages import (
+from quorate.client.etcd.client import EtcdClient
+from quorate.client.etcd.errors import ClientClosed
+from quorate.client.shared.prefix_cache import Keys, follow, follow_until
+from quorate.wire.etcd.messages import (
     CompactionRequest,
     DeleteRangeRequest,
     PutRequest,

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.client import handoff
+from quorate.client.concurrency import handoff
 from quorate.client.recipes.semaphore import Permit
 from tests.processes.cluster import eventually
 

@@ -151,8 +151,8 @@ def test_a_watch_says_that_history_is_gone(client: quorate.Client, address: str)
     async def compact() -> None:
         from random import Random
 
-        from quorate.client.etcd import EtcdClient
-        from quorate.client.messages import CompactionRequest
+        from quorate.client.etcd.client import EtcdClient
+        from quorate.wire.etcd.messages import CompactionRequest
 
         async with EtcdClient([address], Random()) as etcd:
             await etcd.compact(CompactionRequest(revision=new))

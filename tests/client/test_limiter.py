@@ -113,5 +113,5 @@ def test_a_deleted_limit_is_free_again(quorate_server: quorate.Server, monkeypat
         limiter = client.limiter("locked out", limit=1, per=3600)
         assert [bool(limiter.hit()) for _ in range(2)] == [True, False]
         client.delete("quorate/limits/locked out/3600")
-        monkeypatch.setattr("quorate.client.recipes.limiter.BELIEF_S", 0)
+        monkeypatch.setattr("quorate.client.recipes.rate_limiter.BELIEF_S", 0)
         assert limiter.hit()

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from quorate.client.etcd import EtcdClient
-from quorate.client.etcd_errors import NotDone
-from quorate.client.messages import DeleteRangeRequest, DeleteRangeResponse, RangeRequest
-from quorate.client.recipes.line import Claim
-from quorate.client.session import open_session
-from quorate.services.etcd.errors import EtcdError
+from quorate.client.etcd.client import EtcdClient
+from quorate.client.etcd.errors import NotDone
+from quorate.client.recipes.wait_queue import Claim
+from quorate.client.shared.session import open_session
+from quorate.wire.etcd.errors import EtcdError
+from quorate.wire.etcd.messages import DeleteRangeRequest, DeleteRangeResponse, RangeRequest
 
 
 class Full(EtcdClient):

@@ -10,9 +10,9 @@ from typing import NoReturn
 import pytest
 
 import quorate
-from quorate.client.etcd_errors import NotDone
-from quorate.services.etcd.errors import EtcdError
+from quorate.client.etcd.errors import NotDone
 from quorate.testing.cluster import Cluster
+from quorate.wire.etcd.errors import EtcdError
 from tests.client.support import LIMIT_S, end_all_sessions, end_session
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.client.messages import CompactionRequest, LeaseRevokeRequest
+from quorate.wire.etcd.messages import CompactionRequest, LeaseRevokeRequest
 from tests.cli.command import command
 from tests.client.support import LIMIT_S
 

@@ -6,8 +6,8 @@ import asyncio
 from typing import TypeVar
 
 import quorate
-from quorate.client.etcd_errors import OutcomeUnknown
-from quorate.client.protobuf import Message
+from quorate.client.etcd.errors import OutcomeUnknown
+from quorate.wire.etcd.protobuf import Message
 
 M = TypeVar("M", bound=Message)
 

@@ -10,9 +10,9 @@ from google.protobuf.message import Message as ProtobufMessage
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quorate.client import messages, protobuf
-from quorate.client.messages import Compare, KeyValue, MalformedMessage, PutRequest, RangeResponse, TxnRequest
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import messages, protobuf
+from quorate.wire.etcd.messages import Compare, KeyValue, MalformedMessage, PutRequest, RangeResponse, TxnRequest
 
 BEYOND_ETCD_PROTO = {"AuthenticateRequest", "AuthenticateResponse"}
 """No server of ours takes them: `test_etcd_users` shows them to etcd."""

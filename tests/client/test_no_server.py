@@ -37,7 +37,7 @@ async def assert_unavailable(*calls: Awaitable[object]) -> None:
 
 @pytest.fixture
 def short_confirmation(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.client.wait_limit.CONFIRM_LIMIT_S", 0.05)
+    monkeypatch.setattr("quorate.client.shared.wait_timeout.CONFIRM_LIMIT_S", 0.05)
 
 
 @pytest.mark.usefixtures("short_confirmation")

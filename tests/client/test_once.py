@@ -8,9 +8,10 @@ from random import Random
 
 import pytest
 
-from quorate.client.etcd import EtcdClient
-from quorate.client.etcd_errors import OutcomeUnknown
-from quorate.client.messages import (
+from quorate.client.etcd.client import EtcdClient
+from quorate.client.etcd.errors import OutcomeUnknown
+from quorate.client.shared.exactly_once import Once, SessionEnded
+from quorate.wire.etcd.messages import (
     LeaseGrantRequest,
     LeaseRevokeRequest,
     PutRequest,
@@ -19,7 +20,6 @@ from quorate.client.messages import (
     TxnRequest,
     TxnResponse,
 )
-from quorate.client.once import Once, SessionEnded
 
 
 class Forgetful(EtcdClient):

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate.client.portal import Portal
+from quorate.client.concurrency.portal import Portal
 from quorate.errors import ClientClosed, LockLost
 from tests.client.support import LIMIT_S, in_threads
 

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 import pytest
 
 import quorate
-from quorate.client.etcd_errors import NotDone
-from quorate.client.messages import TxnRequest, TxnResponse
-from quorate.services.etcd.errors import EtcdError
+from quorate.client.etcd.errors import NotDone
+from quorate.wire.etcd.errors import EtcdError
+from quorate.wire.etcd.messages import TxnRequest, TxnResponse
 from tests.client.lost_answers import lose_answers
 from tests.client.support import LIMIT_S, end_all_sessions, end_sessions, in_threads
 

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.client.etcd_errors import NotDone
-from quorate.client.messages import TxnRequest, TxnResponse
-from quorate.client.protobuf import Message
-from quorate.client.recipes.services import Instance
-from quorate.services.etcd.errors import EtcdError
+from quorate.client.etcd.errors import NotDone
+from quorate.client.recipes.discovery import Instance
+from quorate.wire.etcd.errors import EtcdError
+from quorate.wire.etcd.messages import TxnRequest, TxnResponse
+from quorate.wire.etcd.protobuf import Message
 from tests.client.support import LIMIT_S, end_all_sessions, end_sessions, in_threads
 
 

@@ -10,9 +10,11 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.client.etcd import EtcdClient, NotDone
-from quorate.client.etcd_watches import Watch
-from quorate.client.messages import (
+from quorate.client.etcd.client import EtcdClient, NotDone
+from quorate.client.etcd.watch import Watch
+from quorate.client.shared.session import open_session
+from quorate.wire.etcd.errors import EtcdError
+from quorate.wire.etcd.messages import (
     LeaseKeepAliveResponse,
     LeaseRevokeRequest,
     RangeRequest,
@@ -20,8 +22,6 @@ from quorate.client.messages import (
     TxnResponse,
     WatchCreateRequest,
 )
-from quorate.client.session import open_session
-from quorate.services.etcd.errors import EtcdError
 from tests.client.support import LIMIT_S
 
 
@@ -115,5 +115,5 @@ async def notice_the_end_after_a_full_disk(address: str) -> None:
 def test_a_session_that_began_on_a_full_disk_is_told_of_its_end(
     quorate_server: quorate.Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.client.session.RENEWALS_PER_LIFE", 6000)
+    monkeypatch.setattr("quorate.client.shared.session.RENEWALS_PER_LIFE", 6000)
     asyncio.run(notice_the_end_after_a_full_disk(quorate_server.address))

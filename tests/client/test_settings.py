@@ -8,8 +8,8 @@ from typing import Any, cast
 import pytest
 
 import quorate
-from quorate.certificates import Authority
-from quorate.client.settings import make_settings
+from quorate.client.shared.config import make_settings
+from quorate.security.ca import Authority
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from quorate import Conflict, LockLost, NotAcquired, Server
-from quorate.client.values import Change
-from quorate.client.znodes import AsyncZnodes, parse_address
+from quorate.client.shared.values import Change
+from quorate.client.zookeeper.kv_adapter import AsyncZnodes, parse_address
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 
 from quorate.comparison.commits import CommitFigures, CommitSize, _Trial, measure_commits, quantile
 from quorate.comparison.profiles import CONTINENTS, PROFILES, SLOW_NODE, STEPS, VARIANTS, Profile
-from quorate.comparison.stage import NoLeader, Setting
+from quorate.comparison.testbed import NoLeader, Setting
 from quorate.net.grpc.status import Code, GrpcError
 from tests.marks import thorough
 

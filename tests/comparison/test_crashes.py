@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from quorate.comparison.crashes import LIMIT_S, Crash, CrashFigures, measure_crashes
-from quorate.comparison.ledger import candidacy_of
 from quorate.comparison.profiles import PROFILES, VARIANTS
-from quorate.comparison.stage import Setting
+from quorate.comparison.recorder import candidacy_of
+from quorate.comparison.testbed import Setting
+from quorate.consensus.api.replica import Message
 from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.raft import messages as raft
-from quorate.consensus.replica import Message
 from quorate.consensus.zab import messages as zab
 from tests.marks import thorough
 

@@ -16,10 +16,10 @@ from quorate.comparison.partitions import (
     partitions_of,
 )
 from quorate.comparison.profiles import PROFILES, VARIANTS, Variant
-from quorate.comparison.stage import Setting
-from quorate.consensus.membership import Configuration
-from quorate.consensus.records import Recovered
-from quorate.consensus.replica import (
+from quorate.comparison.testbed import Setting
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.records import Recovered
+from quorate.consensus.api.replica import (
     BarrierPassed,
     ConsensusProtocol,
     Effects,
@@ -29,7 +29,7 @@ from quorate.consensus.replica import (
     ReplicaConfig,
     Status,
 )
-from quorate.random_source import RandomSource
+from quorate.runtime.random_source import RandomSource
 from tests.marks import thorough
 
 BY_NAME = {partition.name: partition for partition in PARTITIONS}

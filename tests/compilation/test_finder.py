@@ -54,7 +54,7 @@ def test_libraries_of_another_system_are_not_used(package: Path) -> None:
     script = (
         "import sys; from pathlib import Path; from quorate.compilation.finder import use_compiled;"
         "print(use_compiled(Path(sys.argv[1]), Path(sys.argv[2])).name);"
-        "import quorate.node.driver; print(quorate.node.driver.__file__)"
+        "import quorate.node.replication.driver; print(quorate.node.replication.driver.__file__)"
     )
     done = subprocess.run(
         [sys.executable, "-c", script, built, package], capture_output=True, text=True, check=True
@@ -84,9 +84,9 @@ import json, sys
 if sys.argv[1] == "compiled":
     from quorate.compilation.finder import use_compiled
     use_compiled()
-from quorate.simulation.run import Options, run_seed
+from quorate.simulation.runner.run import Options, run_seed
 outcome = run_seed(5, Options(service="etcd", duration_s=8.0))
-print(json.dumps([outcome.digest, sys.modules["quorate.node.driver"].__file__]))
+print(json.dumps([outcome.digest, sys.modules["quorate.node.replication.driver"].__file__]))
 """
 
 

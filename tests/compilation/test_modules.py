@@ -35,7 +35,7 @@ def test_no_class_outside_has_a_base_inside() -> None:
 
 
 def test_such_a_class_would_be_found() -> None:
-    text = "from quorate.node.group import ReplicatedGroup\nclass Own(ReplicatedGroup): ..."
+    text = "from quorate.node.replication.group import ReplicatedGroup\nclass Own(ReplicatedGroup): ..."
     assert list(bases_from_compiled(Module("quorate.own", text))) == ["quorate.own.Own(ReplicatedGroup)"]
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from quorate.consensus.membership import Configuration
-from quorate.consensus.records import TruncateFrom
-from quorate.consensus.replica import ConsensusProtocol, Effects, Event, NodeId, ReplicaConfig, Role, Send
-from quorate.simulation.diagram_text import render_text
-from quorate.simulation.labels import generation_label, message_label
-from quorate.simulation.trace import Trace
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.records import TruncateFrom
+from quorate.consensus.api.replica import ConsensusProtocol, Effects, Event, NodeId, ReplicaConfig, Role, Send
+from quorate.simulation.tracing.diagram_text import render_text
+from quorate.simulation.tracing.labels import generation_label, message_label
+from quorate.simulation.tracing.trace import Trace
 from tests.consensus.lab import InFlight, Lab, Server
 from tests.consensus.script import EvenlySpread
 

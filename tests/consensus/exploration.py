@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 
-from quorate.consensus.membership import NO_CONFIGURATION, Configuration
-from quorate.consensus.replica import (
+from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
+from quorate.consensus.api.replica import (
     ChangeMembers,
     ConsensusProtocol,
     PeerLost,

@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 from hypothesis import strategies as st
 
-from quorate.consensus.membership import NO_CONFIGURATION, PREFIX, Configuration
-from quorate.consensus.records import Entry
-from quorate.consensus.replica import (
+from quorate.consensus.api.membership import NO_CONFIGURATION, PREFIX, Configuration
+from quorate.consensus.api.records import Entry
+from quorate.consensus.api.replica import (
     ChangeMembers,
     ConsensusProtocol,
     Event,

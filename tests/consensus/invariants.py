@@ -6,11 +6,11 @@ knows to be committed after every step, and what exactly a snapshot stands for.
 
 from __future__ import annotations
 
-from quorate.consensus.membership import Configuration, is_configuration
-from quorate.consensus.records import Entry, Recovered, SaveEntry
-from quorate.consensus.replica import Effects, Event, Leadership, NodeId, Role
-from quorate.simulation.invariants import GroupInvariants
-from quorate.simulation.violation import Violation
+from quorate.consensus.api.membership import Configuration, is_configuration
+from quorate.consensus.api.records import Entry, Recovered, SaveEntry
+from quorate.consensus.api.replica import Effects, Event, Leadership, NodeId, Role
+from quorate.simulation.invariants.common import GroupInvariants
+from quorate.simulation.runtime.violation import Violation
 from tests.consensus.lab import Lab, Server
 
 

@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
-from quorate.consensus.membership import NO_CONFIGURATION
-from quorate.consensus.records import CompactedThrough, Entry, Record, Recovered
-from quorate.consensus.replica import (
+from quorate.consensus.api.membership import NO_CONFIGURATION
+from quorate.consensus.api.records import CompactedThrough, Entry, Record, Recovered
+from quorate.consensus.api.replica import (
     Compacted,
     ConsensusProtocol,
     Effects,
@@ -32,8 +32,8 @@ from quorate.consensus.replica import (
     SnapshotSent,
     Tick,
 )
-from quorate.random_source import RandomSource
-from quorate.simulation.durable_records import DurableRecords
+from quorate.runtime.random_source import RandomSource
+from quorate.simulation.invariants.durable_log import DurableRecords
 
 
 @dataclass(frozen=True, slots=True)

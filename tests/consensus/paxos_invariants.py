@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from quorate.consensus.core import QuorumOf
-from quorate.consensus.membership import Configuration
-from quorate.consensus.records import Entry
-from quorate.consensus.replica import Effects, Event, NodeId, Send
-from quorate.simulation.paxos_group import PaxosGroup
-from quorate.simulation.paxos_invariants import PaxosInvariants
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.records import Entry
+from quorate.consensus.api.replica import Effects, Event, NodeId, Send
+from quorate.consensus.common.state import QuorumOf
+from quorate.simulation.invariants.paxos import PaxosInvariants
+from quorate.simulation.invariants.paxos_common import PaxosGroup
 from tests.consensus.invariants import Invariants
 from tests.consensus.lab import Lab, Server
 

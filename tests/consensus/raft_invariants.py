@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from quorate.consensus.api.records import Entry
+from quorate.consensus.api.replica import Effects, Event, NodeId, Send
 from quorate.consensus.raft.messages import Appended
-from quorate.consensus.records import Entry
-from quorate.consensus.replica import Effects, Event, NodeId, Send
-from quorate.simulation.raft_invariants import RaftInvariants
+from quorate.simulation.invariants.raft import RaftInvariants
 from tests.consensus.invariants import Invariants
 from tests.consensus.lab import Lab, Server
 

@@ -43,10 +43,9 @@ from typing import Any
 
 import msgspec
 
-from quorate.consensus.membership import NO_CONFIGURATION, Configuration, decode_configuration, is_configuration
-from quorate.consensus.paxos.messages import AcceptedValue
-from quorate.consensus.records import CompactedThrough, Entry, Record, Recovered, SaveEntry, SaveState
-from quorate.consensus.replica import (
+from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration, decode_configuration, is_configuration
+from quorate.consensus.api.records import CompactedThrough, Entry, Record, Recovered, SaveEntry, SaveState
+from quorate.consensus.api.replica import (
     ChangeMembers,
     ConsensusProtocol,
     Effects,
@@ -63,6 +62,7 @@ from quorate.consensus.replica import (
     Tick,
     TransferLeadership,
 )
+from quorate.consensus.paxos.messages import AcceptedValue
 from tests.consensus.lab import InFlight, Lab, Server
 
 STATE = ("term", "voted_for", "ballot", "accepted_epoch", "current_epoch")

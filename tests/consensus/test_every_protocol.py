@@ -9,12 +9,8 @@ from typing import Any
 
 import pytest
 
-from quorate.consensus.membership import Configuration
-from quorate.consensus.paxos import messages as paxos
-from quorate.consensus.paxos.ballots import NODES, ballot_of
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.consensus.raft import messages as raft
-from quorate.consensus.replica import (
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.replica import (
     ChangeMembers,
     Effects,
     Message,
@@ -29,7 +25,11 @@ from quorate.consensus.replica import (
     Tick,
     TransferLeadership,
 )
-from quorate.consensus.sanity import MAX_LEAP, MAX_NUMBER
+from quorate.consensus.common.validation import MAX_LEAP, MAX_NUMBER
+from quorate.consensus.paxos import messages as paxos
+from quorate.consensus.paxos.ballots import NODES, ballot_of
+from quorate.consensus.raft import messages as raft
+from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
 from tests.consensus.groups import elect, group, settle
 from tests.consensus.lab import InFlight, Lab

@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
-from quorate.consensus.membership import NO_CONFIGURATION, Configuration
+from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
+from quorate.consensus.api.replica import ChangeMembers, Propose, ReplicaConfig
 from quorate.consensus.paxos import PROTOCOL as PAXOS
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.consensus.replica import ChangeMembers, Propose, ReplicaConfig
+from quorate.consensus.registry import PROTOCOLS
 from tests.consensus.exploration import LOSING_FOLDERS, Climate, Walk, walk_until_passed
 from tests.consensus.groups import elect, settle
 from tests.consensus.invariants import Invariants

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
+from quorate.consensus.api.replica import PeerLost, Propose
 from quorate.consensus.paxos.messages import Accept
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.consensus.replica import PeerLost, Propose
+from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
 from tests.consensus.drawn import DrawnLab
 from tests.consensus.lab import InFlight

@@ -8,10 +8,24 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.consensus.membership import NO_CONFIGURATION, Configuration
+from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
+from quorate.consensus.api.records import CompactedThrough, Entry, Recovered, SaveEntry, SaveState
+from quorate.consensus.api.replica import (
+    ChangeMembers,
+    Event,
+    Persisted,
+    Propose,
+    ReadBarrier,
+    Receive,
+    Refusal,
+    ReplicaConfig,
+    Role,
+    SnapshotArrived,
+    Tick,
+    TransferLeadership,
+)
 from quorate.consensus.paxos import PROTOCOL, flexible
 from quorate.consensus.paxos.ballots import ballot_of, owner_of, round_of
-from quorate.consensus.paxos.core import MARK_SLOTS
 from quorate.consensus.paxos.hard_state import (
     HardState,
     InvalidHardState,
@@ -34,21 +48,7 @@ from quorate.consensus.paxos.messages import (
     TimeoutNow,
 )
 from quorate.consensus.paxos.slots import Slots
-from quorate.consensus.records import CompactedThrough, Entry, Recovered, SaveEntry, SaveState
-from quorate.consensus.replica import (
-    ChangeMembers,
-    Event,
-    Persisted,
-    Propose,
-    ReadBarrier,
-    Receive,
-    Refusal,
-    ReplicaConfig,
-    Role,
-    SnapshotArrived,
-    Tick,
-    TransferLeadership,
-)
+from quorate.consensus.paxos.state import MARK_SLOTS
 from tests.consensus.groups import LIMITS, bear, elect, entries_of, events_of, group, settle
 from tests.consensus.lab import InFlight
 

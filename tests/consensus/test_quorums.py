@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.quorums import Flexible, Joint, Majority, Nobody
+from quorate.consensus.api.quorums import Flexible, Joint, Majority, Nobody
 
 MEMBERS = st.lists(st.integers(0, 20), min_size=1, max_size=7, unique=True).map(tuple)
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from quorate.consensus.protocols import PROTOCOLS
+from quorate.consensus.registry import PROTOCOLS
 from tests.consensus.exploration import CLIMATES, Walk, walk_until_passed
 from tests.consensus.invariants import Invariants
 from tests.consensus.raft_invariants import RaftInLab

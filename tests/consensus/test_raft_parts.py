@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.consensus.barriers import Barrier, ForwardedBarriers, Rounds
-from quorate.consensus.configurations import (
+from quorate.consensus.api.membership import PREFIX, Configuration
+from quorate.consensus.api.records import CompactedThrough, Entry, InvalidState, Recovered
+from quorate.consensus.common.config_history import (
     Configurations,
     after_joint,
     is_possible,
@@ -15,12 +16,11 @@ from quorate.consensus.configurations import (
     towards,
     with_learners,
 )
-from quorate.consensus.log import Log
-from quorate.consensus.membership import PREFIX, Configuration
-from quorate.consensus.progress import Flow, Progress
+from quorate.consensus.common.election_timeout import Timing
+from quorate.consensus.common.log import Log
+from quorate.consensus.common.progress import Flow, Progress
+from quorate.consensus.common.read_index import Barrier, ForwardedBarriers, Rounds
 from quorate.consensus.raft.hard_state import InvalidHardState, decode_hard_state, encode_hard_state
-from quorate.consensus.records import CompactedThrough, Entry, InvalidState, Recovered
-from quorate.consensus.timing import Timing
 
 TERMS = st.lists(st.integers(1, 5), max_size=12).map(sorted)
 

@@ -8,22 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.consensus.membership import NO_CONFIGURATION, PREFIX, Configuration
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.consensus.raft.hard_state import encode_hard_state
-from quorate.consensus.raft.messages import (
-    Append,
-    Appended,
-    AppendRejected,
-    BarrierAnswer,
-    BarrierRequest,
-    Commit,
-    RequestVote,
-    TimeoutNow,
-    Vote,
-)
-from quorate.consensus.records import CompactedThrough, Entry, Recovered
-from quorate.consensus.replica import (
+from quorate.consensus.api.membership import NO_CONFIGURATION, PREFIX, Configuration
+from quorate.consensus.api.records import CompactedThrough, Entry, Recovered
+from quorate.consensus.api.replica import (
     Event,
     InstallSnapshot,
     Leadership,
@@ -38,7 +25,20 @@ from quorate.consensus.replica import (
     Send,
     SnapshotArrived,
 )
-from quorate.simulation.durable_records import DurableRecords
+from quorate.consensus.raft.hard_state import encode_hard_state
+from quorate.consensus.raft.messages import (
+    Append,
+    Appended,
+    AppendRejected,
+    BarrierAnswer,
+    BarrierRequest,
+    Commit,
+    RequestVote,
+    TimeoutNow,
+    Vote,
+)
+from quorate.consensus.registry import PROTOCOLS
+from quorate.simulation.invariants.durable_log import DurableRecords
 from tests.consensus.groups import NUMBERS, bear, elect, entries_of, events_of, group, settle
 from tests.consensus.lab import InFlight
 

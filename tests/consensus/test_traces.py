@@ -9,7 +9,7 @@ import pytest
 
 from quorate.consensus.paxos import PROTOCOL as PAXOS
 from quorate.consensus.paxos.ballots import ballot_of
-from quorate.consensus.protocols import PROTOCOLS
+from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import PROTOCOL as ZAB
 from tests.consensus.script import Script
 

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.consensus.membership import NO_CONFIGURATION, Configuration
-from quorate.consensus.records import CompactedThrough, Entry, InvalidState, Recovered
-from quorate.consensus.replica import (
+from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
+from quorate.consensus.api.records import CompactedThrough, Entry, InvalidState, Recovered
+from quorate.consensus.api.replica import (
     Event,
     InstallSnapshot,
     Leadership,
@@ -53,7 +53,7 @@ from quorate.consensus.zab.messages import (
 from quorate.consensus.zab.messages import (
     Propose as ProposeMessage,
 )
-from quorate.simulation.durable_records import DurableRecords
+from quorate.simulation.invariants.durable_log import DurableRecords
 from tests.consensus.groups import NUMBERS, bear, elect, entries_of, events_of, group, settle
 from tests.consensus.lab import Lab
 from tests.consensus.script import EvenlySpread, Script

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from quorate.consensus.records import Entry
-from quorate.consensus.replica import Effects, Event, NodeId, Send
+from quorate.consensus.api.records import Entry
+from quorate.consensus.api.replica import Effects, Event, NodeId, Send
 from quorate.consensus.zab.messages import Ack
-from quorate.simulation.zab_invariants import ZabInvariants, vouched_by
+from quorate.simulation.invariants.zab import ZabInvariants, vouched_by
 from tests.consensus.invariants import Invariants
 from tests.consensus.lab import Lab, Server
 

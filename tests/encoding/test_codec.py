@@ -14,9 +14,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.encoding import codec
-from quorate.encoding.codec import Codec
-from quorate.encoding.forms import Unfit
+from quorate.serialization import codec
+from quorate.serialization.codec import Codec
+from quorate.serialization.type_codecs import Unfit
 from tests.encoding.values import Case, Colour, Item, Job, Node, Place, Point, Row, Size, declarations, same
 
 

@@ -7,9 +7,9 @@ from typing import Any
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quorate.encoding.codec import Codec
-from quorate.encoding.plain import PlainState
-from quorate.objects.kinds import _has_other_keys, types_in
+from quorate.objects.model.reflection import _has_other_keys, types_in
+from quorate.serialization.codec import Codec
+from quorate.serialization.plain_values import PlainState
 from tests.encoding.values import Case, declarations, same
 
 of_objects = declarations.filter(lambda case: not any(map(_has_other_keys, types_in([case[0]]))))

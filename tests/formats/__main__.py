@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from quorate.formats import NEWEST
+from quorate.runtime.format_version import NEWEST
 from tests.formats.catalog import FORMATS, GOLDEN, SCHEMA, golden_file, schema
 
 

@@ -16,30 +16,31 @@ import msgspec
 from msgspec import inspect as types
 
 import quorate
-from quorate.consensus.membership import Configuration, decode_configuration
+from quorate.consensus.api.membership import Configuration, decode_configuration
+from quorate.consensus.api.records import CompactedThrough, Entry, SaveEntry, SaveState, TruncateFrom
 from quorate.consensus.paxos import hard_state as paxos
 from quorate.consensus.raft import hard_state as raft
-from quorate.consensus.records import CompactedThrough, Entry, SaveEntry, SaveState, TruncateFrom
 from quorate.consensus.zab import hard_state as zab
-from quorate.node.snapshot_header import GroupSlice, decode_header
-from quorate.node.wire import Batch, Payload, PayloadCodec
-from quorate.objects.kinds import kind_of
-from quorate.objects.messages import without_shared_positions
-from quorate.services.cluster import commands as cluster_commands
-from quorate.services.cluster import store as cluster_store
-from quorate.services.etcd import snapshot as etcd_snapshot
-from quorate.services.etcd.store import Store as EtcdStore
-from quorate.services.objects import commands as objects_commands
-from quorate.services.objects import snapshot as objects_snapshot
-from quorate.services.zookeeper import snapshot as zookeeper_snapshot
-from quorate.services.zookeeper.protocol import Op
-from quorate.services.zookeeper.store import Store as ZooKeeperStore
+from quorate.node.replication.messages import Batch, Payload, PayloadCodec
+from quorate.node.replication.snapshot_header import GroupSlice, decode_header
+from quorate.objects.model.reflection import kind_of
+from quorate.objects.protocol.messages import without_shared_positions
+from quorate.services.etcd.store import snapshot as etcd_snapshot
+from quorate.services.etcd.store.store import Store as EtcdStore
+from quorate.services.membership import commands as cluster_commands
+from quorate.services.membership import store as cluster_store
+from quorate.services.objects.store import commands as objects_commands
+from quorate.services.objects.store import snapshot as objects_snapshot
+from quorate.services.zookeeper.store import snapshot as zookeeper_snapshot
+from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
 from quorate.statemachine import store as machine_store
-from quorate.storage import backup, identity, moves
-from quorate.storage.log import Log
-from quorate.storage.log_recovery import read_log
-from quorate.storage.memory_disk import MemoryDisk
+from quorate.storage import backup
+from quorate.storage.datadir import atomic_rename, metadata
+from quorate.storage.disk.memory import MemoryDisk
 from quorate.storage.snapshots import SnapshotInfo, Snapshots, snapshot_path
+from quorate.storage.wal.log import Log
+from quorate.storage.wal.recovery import read_log
+from quorate.wire.zookeeper.protocol import Op
 from tests.formats.services import NOW_MS, SERVICES, ServiceSample, Values, sample_values
 
 GOLDEN = Path(__file__).parent / "golden"
@@ -137,16 +138,16 @@ def read_backup(data: bytes, version: int) -> object:
 
 def write_identity(version: int) -> bytes:
     disk = MemoryDisk()
-    created = identity.Identity.create(
+    created = metadata.Identity.create(
         disk, "lab", 1, "1" * 32, "zab", cluster_id="c" * 32, formation={1: "1" * 32}, recovered_from="b" * 32
     )
     created.remember_members({1: "10.0.0.1:3181", 2: "10.0.0.2:3181"}, [1])
     created.raise_format(version)
-    return disk.read(identity.FILE_NAME)
+    return disk.read(metadata.FILE_NAME)
 
 
 def read_identity(data: bytes, version: int) -> object:
-    found = identity.Identity.load(disk_with(identity.FILE_NAME, data))
+    found = metadata.Identity.load(disk_with(metadata.FILE_NAME, data))
     assert found is not None
     return {
         "cluster": found.cluster,
@@ -163,12 +164,15 @@ def read_identity(data: bytes, version: int) -> object:
 
 def write_unfinished_moves(version: int) -> bytes:
     disk = MemoryDisk()
-    moves.begin(disk, moves.Moves(moves.Purpose.START_OVER, "before-recovery-1", "why", (("a", "b"),), (("c", "d"),)))
-    return disk.read(moves.UNFINISHED)
+    atomic_rename.begin(
+        disk,
+        atomic_rename.Moves(atomic_rename.Purpose.START_OVER, "before-recovery-1", "why", (("a", "b"),), (("c", "d"),)),
+    )
+    return disk.read(atomic_rename.UNFINISHED)
 
 
 def read_unfinished_moves(data: bytes, version: int) -> object:
-    found = moves.unfinished_moves(disk_with(moves.UNFINISHED, data))
+    found = atomic_rename.unfinished_moves(disk_with(atomic_rename.UNFINISHED, data))
     assert found is not None
     return found.purpose.value, found.folder, found.why, found.away, found.into
 
@@ -296,8 +300,8 @@ FORMATS = {
 # --- schema ----------------------------------------------------------------------------------
 
 STORED_TYPES: dict[str, Any] = {
-    "identity": identity._Content,
-    "unfinished moves": moves.Moves,
+    "identity": metadata._Content,
+    "unfinished moves": atomic_rename.Moves,
     "backup": tuple[backup.BackupHeader, backup.BackupGroup],
     "configuration": Configuration,
     "log entry": Payload,

@@ -18,14 +18,13 @@ from uuid import UUID
 import msgspec
 
 import quorate
-from quorate.objects.messages import Later, ObjectName, Problem
-from quorate.services.cluster import commands as cluster
-from quorate.services.cluster.store import ClusterStore
-from quorate.services.etcd import commands as etcd
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.auth import accounts
-from quorate.services.etcd.store import Store as EtcdStore
-from quorate.services.objects.commands import (
+from quorate.objects.protocol.messages import Later, ObjectName, Problem
+from quorate.services.etcd.store import auth_store
+from quorate.services.etcd.store import commands as etcd
+from quorate.services.etcd.store.store import Store as EtcdStore
+from quorate.services.membership import commands as cluster
+from quorate.services.membership.store import ClusterStore
+from quorate.services.objects.store.commands import (
     Command,
     Commit,
     EnableOutbound,
@@ -37,13 +36,14 @@ from quorate.services.objects.commands import (
     commit_id,
     object_key,
 )
-from quorate.services.objects.store import Store as ObjectsStore
-from quorate.services.objects.store import Why
-from quorate.services.zookeeper import commands as zookeeper
-from quorate.services.zookeeper.protocol import AccessRule, Check, Create, Delete, Op, SetACL, SetData, pack_multi
-from quorate.services.zookeeper.store import Store as ZooKeeperStore
+from quorate.services.objects.store.store import Store as ObjectsStore
+from quorate.services.objects.store.store import Why
+from quorate.services.zookeeper.store import commands as zookeeper
+from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
 from quorate.statemachine.store import Definition
 from quorate.statemachine.store import Store as MachineStore
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.zookeeper.protocol import AccessRule, Check, Create, Delete, Op, SetACL, SetData, pack_multi
 from tests.services.cluster.stories import address, folder, voter
 from tests.services.etcd.store_helpers import apply_all, command_of
 
@@ -114,13 +114,13 @@ def etcd_commands(version: int) -> list[bytes]:
     permission = pb.Permission(permType=pb.Permission.READWRITE, key=b"a", range_end=b"z")
     no_password = pb.UserAddOptions(no_password=True)
     changes = [
-        (accounts.ADD_USER, pb.AuthUserAddRequest(name="root", options=no_password)),
-        (accounts.ADD_USER, pb.AuthUserAddRequest(name="ann", hashedPassword="aGFzaA==")),
-        (accounts.ADD_ROLE, pb.AuthRoleAddRequest(name="writer")),
-        (accounts.GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name="writer", perm=permission)),
-        (accounts.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="ann", role="writer")),
-        (accounts.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
-        (accounts.ENABLE, pb.AuthEnableRequest()),
+        (auth_store.ADD_USER, pb.AuthUserAddRequest(name="root", options=no_password)),
+        (auth_store.ADD_USER, pb.AuthUserAddRequest(name="ann", hashedPassword="aGFzaA==")),
+        (auth_store.ADD_ROLE, pb.AuthRoleAddRequest(name="writer")),
+        (auth_store.GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name="writer", perm=permission)),
+        (auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="ann", role="writer")),
+        (auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
+        (auth_store.ENABLE, pb.AuthEnableRequest()),
     ]
     alarm = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=5, alarm=pb.NOSPACE)
     return [
@@ -281,7 +281,7 @@ class Gift(Item):
 
 @dataclass
 class Values:
-    """Uses the plain types and the extension types of `quorate.encoding`."""
+    """Uses the plain types and the extension types of `quorate.serialization`."""
 
     items: list[Item]
     large: int

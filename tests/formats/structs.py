@@ -7,34 +7,38 @@ from __future__ import annotations
 
 import msgspec
 
-from quorate.consensus import membership
-from quorate.consensus import records as consensus_records
+from quorate.consensus.api import membership
+from quorate.consensus.api import records as consensus_records
 from quorate.consensus.paxos import messages as paxos_messages
 from quorate.consensus.raft import messages as raft_messages
-from quorate.consensus.single_decree import messages as single_decree_messages
 from quorate.consensus.zab import messages as zab_messages
-from quorate.net import handshake, handshake_messages, secret, transfer
-from quorate.node import chronicle, snapshot_header, wire
-from quorate.objects import kinds as objects_kinds
-from quorate.objects import messages as objects_messages
-from quorate.objects import offer as objects_offer
-from quorate.services.cluster import commands as cluster_commands
-from quorate.services.cluster import store as cluster_store
-from quorate.services.etcd import snapshot as etcd_snapshot
-from quorate.services.etcd import versions as etcd_versions
-from quorate.services.etcd.auth import accounts as auth_accounts
-from quorate.services.etcd.auth import records as auth_records
-from quorate.services.objects import commands as objects_commands
-from quorate.services.objects import notes as objects_notes
-from quorate.services.objects import snapshot as objects_snapshot
-from quorate.services.zookeeper import session as zookeeper_session
-from quorate.services.zookeeper import snapshot as zookeeper_snapshot
-from quorate.simulation import plan, trace
+from quorate.net.peer import handshake, handshake_messages, shared_secret_auth, snapshot_transfer
+from quorate.node.monitoring import event_log
+from quorate.node.replication import messages as replication_messages
+from quorate.node.replication import snapshot_header
+from quorate.objects.model import reflection as objects_kinds
+from quorate.objects.model import schema as objects_offer
+from quorate.objects.protocol import messages as objects_messages
+from quorate.services.etcd.mvcc import key_value as etcd_versions
+from quorate.services.etcd.store import auth_records
+from quorate.services.etcd.store import auth_store as auth_accounts
+from quorate.services.etcd.store import snapshot as etcd_snapshot
+from quorate.services.membership import commands as cluster_commands
+from quorate.services.membership import store as cluster_store
+from quorate.services.objects.execution import messages as objects_notes
+from quorate.services.objects.store import commands as objects_commands
+from quorate.services.objects.store import snapshot as objects_snapshot
+from quorate.services.zookeeper.store import session as zookeeper_session
+from quorate.services.zookeeper.store import snapshot as zookeeper_snapshot
+from quorate.simulation.runtime import plan
+from quorate.simulation.tracing import trace
 from quorate.statemachine import store as statemachine_store
-from quorate.storage import backup, identity, moves
-from quorate.transactions import messages as transactions_messages
-from quorate.transactions import records as transactions_records
-from quorate.transactions import table as transactions_table
+from quorate.storage import backup
+from quorate.storage.datadir import atomic_rename, metadata
+from quorate.textbook.single_decree_paxos import messages as single_decree_messages
+from quorate.textbook.two_phase_commit import messages as transactions_messages
+from quorate.textbook.two_phase_commit import records as transactions_records
+from quorate.textbook.two_phase_commit import table as transactions_table
 
 SAMPLES: tuple[msgspec.Struct, ...] = (
     membership.Configuration(version=1, voters={2: "s3"}, learners={4: "s5"}, old_voters={6: "s7"}),
@@ -188,43 +192,47 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         address="s8",
         services=("s9",),
     ),
-    secret.Opening(to_node=1, nonce=b"b2", proof=b"b3"),
-    secret.Challenge(nonce=b"b1", proof=b"b2"),
-    secret.Response(proof=b"b1", hello=b"b2"),
-    transfer.Offer(group=1, generation=2, position=3, position_generation=4, size_bytes=5, service="s6"),
-    transfer.Chunk(offset=1, data=b"b2"),
-    transfer.Taken(problem="s1", damaged=True),
+    shared_secret_auth.Opening(to_node=1, nonce=b"b2", proof=b"b3"),
+    shared_secret_auth.Challenge(nonce=b"b1", proof=b"b2"),
+    shared_secret_auth.Response(proof=b"b1", hello=b"b2"),
+    snapshot_transfer.Offer(group=1, generation=2, position=3, position_generation=4, size_bytes=5, service="s6"),
+    snapshot_transfer.Chunk(offset=1, data=b"b2"),
+    snapshot_transfer.Taken(problem="s1", damaged=True),
     snapshot_header.GroupSlice(time_ms=1, configuration=b"b2", format=3),
-    wire.Batch(origin=1, boot=2, sequence=3, commands=[b"b4"]),
-    wire.Payload(time_ms=1, batches=[wire.Batch(origin=2, boot=3, sequence=4, commands=[b"b5"])], format=6),
-    wire.Forward(generation=1, batch=wire.Batch(origin=2, boot=3, sequence=4, commands=[b"b5"])),
-    wire.ForwardRefused(boot=1, sequence=2, disk_full=True),
-    wire.Note(content=b"b1"),
-    wire.Room(full=True),
-    wire.Hold(generation=1),
-    wire.Held(generation=1),
-    wire.HoldEnded(generation=1),
-    wire.Question(position=1, part=b"b2", format=3),
-    wire.Checksum(position=1, part=2, value=3),
-    wire.Positions(
+    replication_messages.Batch(origin=1, boot=2, sequence=3, commands=[b"b4"]),
+    replication_messages.Payload(
+        time_ms=1, batches=[replication_messages.Batch(origin=2, boot=3, sequence=4, commands=[b"b5"])], format=6
+    ),
+    replication_messages.Forward(
+        generation=1, batch=replication_messages.Batch(origin=2, boot=3, sequence=4, commands=[b"b5"])
+    ),
+    replication_messages.ForwardRefused(boot=1, sequence=2, disk_full=True),
+    replication_messages.Note(content=b"b1"),
+    replication_messages.Room(full=True),
+    replication_messages.Hold(generation=1),
+    replication_messages.Held(generation=1),
+    replication_messages.HoldEnded(generation=1),
+    replication_messages.Question(position=1, part=b"b2", format=3),
+    replication_messages.Checksum(position=1, part=2, value=3),
+    replication_messages.Positions(
         applied={1: 2},
-        questions={3: wire.Question(position=4, part=b"b5", format=6)},
-        checksums={7: wire.Checksum(position=8, part=9, value=10)},
+        questions={3: replication_messages.Question(position=4, part=b"b5", format=6)},
+        checksums={7: replication_messages.Checksum(position=8, part=9, value=10)},
         members=11,
         format=12,
     ),
-    wire.Met(met={1: "s2"}),
-    wire.Stopping(),
-    wire.Look(after_ms=1, wants_samples=True),
-    wire.Report(
+    replication_messages.Met(met={1: "s2"}),
+    replication_messages.Stopping(),
+    replication_messages.Look(after_ms=1, wants_samples=True),
+    replication_messages.Report(
         status=b"b1",
         happenings=[
-            chronicle.Happening(at_ms=2, what="s3", service="s4", node=5, generation=6, former=7, why="s8", took_ms=9)
+            event_log.Happening(at_ms=2, what="s3", service="s4", node=5, generation=6, former=7, why="s8", took_ms=9)
         ],
         samples=b"b10",
     ),
-    wire.Yield(to=1),
-    chronicle.Sample(at_ms=1, requests={"s2": 3}, syncs=4, sync_s=5.5),
+    replication_messages.Yield(to=1),
+    event_log.Sample(at_ms=1, requests={"s2": 3}, syncs=4, sync_s=5.5),
     objects_kinds._Stored(version=1, fields=msgspec.Raw(bytes([2])), shared=[3]),
     objects_messages.ObjectName(kind="s1", key="s2"),
     objects_messages.Problem(code="s1", name="s2", message="s3", details=b"b4"),
@@ -565,7 +573,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     backup.BackupGroup(group=1, service="s2", position=3, generation=4, size_bytes=5),
     backup._End(groups=1, snapshot_bytes=2, file_bytes=3),
-    identity._Content(
+    metadata._Content(
         format=1,
         cluster="s2",
         cluster_id="s3",
@@ -578,8 +586,10 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         recovered_from="s13",
         protocol="s14",
     ),
-    identity._Version(format=1),
-    moves.Moves(purpose=moves.Purpose.SET_ASIDE, folder="s1", why="s2", away=(("s3", "s4"),), into=(("s5", "s6"),)),
+    metadata._Version(format=1),
+    atomic_rename.Moves(
+        purpose=atomic_rename.Purpose.SET_ASIDE, folder="s1", why="s2", away=(("s3", "s4"),), into=(("s5", "s6"),)
+    ),
     transactions_messages.TransactionId(coordinator="s1", number=2),
     transactions_messages.Prepare(
         transaction=transactions_messages.TransactionId(coordinator="s1", number=2),

@@ -7,10 +7,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from quorate.formats import NEWEST, OLDEST
-from quorate.objects.messages import Later, ObjectName
-from quorate.services.objects.commands import Commit, EnableOutbound, Sweep, Task, answer_key, object_key
-from quorate.services.objects.store import NotTaken, Store, Why
+from quorate.objects.protocol.messages import Later, ObjectName
+from quorate.runtime.format_version import NEWEST, OLDEST
+from quorate.services.objects.store.commands import Commit, EnableOutbound, Sweep, Task, answer_key, object_key
+from quorate.services.objects.store.store import NotTaken, Store, Why
 from tests.formats.catalog import FORMATS, SCHEMA, golden_file, schema
 from tests.formats.services import NOW_MS
 from tests.services.objects.test_store import apply, restored

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.services.objects.store import NotTaken
+from quorate.services.objects.store.store import NotTaken
 from tests.formats.catalog import GOLDEN
 from tests.formats.structs import SAMPLES
 

@@ -17,9 +17,9 @@ import tempfile
 import urllib.request
 from pathlib import Path
 
-from quorate.net.grpc.client import Channel
+from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import GrpcError
-from quorate.services.etcd.etcd_pb2 import (
+from quorate.wire.etcd.etcd_pb2 import (
     PutRequest,
     PutResponse,
     RangeRequest,

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from quorate.services.etcd import etcd_pb2
+from quorate.wire.etcd import etcd_pb2
 from tests.support.paths import ROOT
 
 APPLICATION = """
@@ -19,7 +19,7 @@ theirs = FileDescriptorProto(name="etcd.proto", package="quorate.etcd")
 theirs.message_type.add(name="PutRequest")
 descriptor_pool.Default().AddSerializedFile(theirs.SerializeToString())
 
-from quorate.services.etcd.etcd_pb2 import PutRequest
+from quorate.wire.etcd.etcd_pb2 import PutRequest
 print(PutRequest(key=b"k").SerializeToString())
 """
 

@@ -17,8 +17,8 @@ from tests.support.paths import ROOT
 WHAT_RUNS = """
 from quorate.compilation.finder import use_compiled
 print(use_compiled().name)
-import quorate.node.driver
-print(quorate.node.driver.__file__)
+import quorate.node.replication.driver
+print(quorate.node.replication.driver.__file__)
 """
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from quorate.simulation.violation import Violation
+    from quorate.simulation.runtime.violation import Violation
 
 SHOP: Final = "two_phase_commit/shop"
 """Its runs are those of `tests.transactions.shop`."""
@@ -32,7 +32,7 @@ def load(campaign: str) -> None:
     if campaign == SHOP:
         import tests.transactions.shop  # noqa: F401
     else:
-        import quorate.simulation.run  # noqa: F401
+        import quorate.simulation.runner.run  # noqa: F401
 
 
 def run(campaign: str, seed: int, duration_s: float | None) -> Finding | None:
@@ -40,7 +40,7 @@ def run(campaign: str, seed: int, duration_s: float | None) -> Finding | None:
 
     An exception that is no violation is a finding too.
     """
-    from quorate.simulation.violation import Violation
+    from quorate.simulation.runtime.violation import Violation
 
     try:
         violation = _run_shop(seed) if campaign == SHOP else _simulate(campaign, seed, duration_s)
@@ -53,7 +53,7 @@ def run(campaign: str, seed: int, duration_s: float | None) -> Finding | None:
 
 
 def _simulate(campaign: str, seed: int, duration_s: float | None) -> Violation | None:
-    from quorate.simulation.run import Options, run_seed
+    from quorate.simulation.runner.run import Options, run_seed
 
     protocol, service = campaign.split("/")
     options = Options(protocol=protocol, service=service)

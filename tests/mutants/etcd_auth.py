@@ -6,10 +6,10 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_ACCOUNTS: Final = "quorate.services.etcd.auth.accounts"
-_STORE: Final = "quorate.services.etcd.store"
-_READS: Final = "quorate.services.etcd.reads"
-_WATCHES: Final = "quorate.services.etcd.watching.watches"
+_ACCOUNTS: Final = "quorate.services.etcd.store.auth_store"
+_STORE: Final = "quorate.services.etcd.store.store"
+_READS: Final = "quorate.services.etcd.pipeline.read_queue"
+_WATCHES: Final = "quorate.services.etcd.watch.manager"
 
 
 def _etcd(name: str, breaks: str, *changes: Change) -> Mutant:

@@ -6,13 +6,13 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_CLOCK: Final = "quorate.services.keepalive.clock"
-_KEEP_ALIVE: Final = "quorate.services.etcd.leases.keepalive"
-_KEEPER: Final = "quorate.services.etcd.leases.keeper"
-_READS: Final = "quorate.services.etcd.reads"
-_SUBMISSIONS: Final = "quorate.services.etcd.submissions"
-_TELLING: Final = "quorate.services.etcd.watching.telling"
-_WATCHES: Final = "quorate.services.etcd.watching.watches"
+_CLOCK: Final = "quorate.services.common.expiry_queue"
+_KEEP_ALIVE: Final = "quorate.services.etcd.lease.keepalive"
+_KEEPER: Final = "quorate.services.etcd.lease.lessor"
+_READS: Final = "quorate.services.etcd.pipeline.read_queue"
+_SUBMISSIONS: Final = "quorate.services.etcd.pipeline.write_queue"
+_TELLING: Final = "quorate.services.etcd.watch.sender"
+_WATCHES: Final = "quorate.services.etcd.watch.manager"
 
 
 def _etcd(name: str, breaks: str, *changes: Change) -> Mutant:

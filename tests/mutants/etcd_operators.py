@@ -6,12 +6,12 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_CALLS: Final = "quorate.services.etcd.cluster_calls"
-_DATABASE: Final = "quorate.services.etcd.database"
-_ELECTIONS: Final = "quorate.services.etcd.elections"
-_EXPORT: Final = "quorate.services.etcd.export"
-_MEMBERS: Final = "quorate.services.cluster.store"
-_OPERATIONS: Final = "quorate.node.operations"
+_CALLS: Final = "quorate.services.etcd.rpc.cluster"
+_DATABASE: Final = "quorate.services.etcd.backup.bbolt_export"
+_ELECTIONS: Final = "quorate.services.etcd.rpc.lock_election"
+_EXPORT: Final = "quorate.services.etcd.store.export"
+_MEMBERS: Final = "quorate.services.membership.store"
+_OPERATIONS: Final = "quorate.node.admin.operations"
 
 
 def _etcd(name: str, breaks: str, *changes: Change) -> Mutant:

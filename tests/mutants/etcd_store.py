@@ -6,10 +6,10 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_KEYSPACE: Final = "quorate.services.etcd.keyspace"
-_SNAPSHOT: Final = "quorate.services.etcd.snapshot"
-_STORE: Final = "quorate.services.etcd.store"
-_TRANSACTIONS: Final = "quorate.services.etcd.transactions"
+_KEYSPACE: Final = "quorate.services.etcd.mvcc.keyspace"
+_SNAPSHOT: Final = "quorate.services.etcd.store.snapshot"
+_STORE: Final = "quorate.services.etcd.store.store"
+_TRANSACTIONS: Final = "quorate.services.etcd.store.txn"
 
 
 def _etcd(name: str, breaks: str, *changes: Change) -> Mutant:
@@ -107,8 +107,8 @@ MUTANTS: Final = (
         ),
         Change(
             _TRANSACTIONS,
-            "answers.Unread(self.revision, request, self.changes)",
-            "answers.Unread(self.revision, request, 0)",
+            "lazy_response.Unread(self.revision, request, self.changes)",
+            "lazy_response.Unread(self.revision, request, 0)",
         ),
     ),
     _etcd(

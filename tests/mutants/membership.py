@@ -6,16 +6,18 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_CORE: Final = "quorate.consensus.core"
+_CORE: Final = "quorate.consensus.common.state"
 _CANDIDATE: Final = "quorate.consensus.raft.candidate"
-_LEADER: Final = "quorate.consensus.stable_leader"
-_CONFIGURATIONS: Final = "quorate.consensus.configurations"
-_ROSTER: Final = "quorate.node.roster"
-_STORE: Final = "quorate.services.cluster.store"
+_LEADER: Final = "quorate.consensus.common.base_leader"
+_CONFIGURATIONS: Final = "quorate.consensus.common.config_history"
+_ROSTER: Final = "quorate.node.membership.peer_admission"
+_STORE: Final = "quorate.services.membership.store"
 
 # In the replica and not in `Configuration.quorum`, by which the checks judge.
 _QUORUMS: Final = Change(
-    _CORE, "from quorate.quorums import PhasedQuorum", "from quorate.quorums import Joint, Majority, PhasedQuorum"
+    _CORE,
+    "from quorate.consensus.api.quorums import PhasedQuorum",
+    "from quorate.consensus.api.quorums import Joint, Majority, PhasedQuorum",
 )
 _QUORUM: Final = "        self.quorum = self.quorum_of(latest)\n"
 
@@ -141,8 +143,9 @@ MUTANTS: Final = (
         (
             Change(
                 _CANDIDATE,
-                "from quorate.consensus.replica import NodeId\n",
-                "from quorate.consensus.replica import NodeId\nfrom quorate.quorums import Majority\n",
+                "from quorate.consensus.api.replica import NodeId\n",
+                "from quorate.consensus.api.replica import NodeId\n"
+                "from quorate.consensus.api.quorums import Majority\n",
             ),
             Change(
                 _CANDIDATE,
@@ -195,9 +198,9 @@ MUTANTS: Final = (
         (
             Change(
                 _LEADER,
-                "from quorate.consensus.replica import BarrierPassed, NodeId, Refusal, SendSnapshot\n",
-                """from quorate.consensus.replica import BarrierPassed, NodeId, Refusal, SendSnapshot
-from quorate.quorums import Majority
+                "from quorate.consensus.api.replica import BarrierPassed, NodeId, Refusal, SendSnapshot\n",
+                """from quorate.consensus.api.replica import BarrierPassed, NodeId, Refusal, SendSnapshot
+from quorate.consensus.api.quorums import Majority
 """,
             ),
             Change(

@@ -6,10 +6,10 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_DRIVER: Final = "quorate.node.driver"
-_GROUP: Final = "quorate.node.group"
-_PROPOSALS: Final = "quorate.node.proposals"
-_SNAPSHOTTING: Final = "quorate.node.snapshotting"
+_DRIVER: Final = "quorate.node.replication.driver"
+_GROUP: Final = "quorate.node.replication.group"
+_PROPOSALS: Final = "quorate.node.replication.proposals"
+_SNAPSHOTTING: Final = "quorate.node.replication.snapshotter"
 
 MUTANTS: Final = (
     Mutant(

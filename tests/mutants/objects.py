@@ -6,12 +6,12 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_LINES: Final = "quorate.services.objects.lines"
-_READS: Final = "quorate.node.fresh_reads"
-_RUNNER: Final = "quorate.objects.runner"
-_RUNS: Final = "quorate.services.objects.runs"
-_STORE: Final = "quorate.services.objects.store"
-_TABLE: Final = "quorate.services.objects.table"
+_LINES: Final = "quorate.services.objects.execution.call_queues"
+_READS: Final = "quorate.node.replication.read_consistency"
+_RUNNER: Final = "quorate.objects.worker.executor"
+_RUNS: Final = "quorate.services.objects.execution.transactions"
+_STORE: Final = "quorate.services.objects.store.store"
+_TABLE: Final = "quorate.services.objects.store.table"
 
 
 def _mutant(name: str, breaks: str, *changes: Change) -> Mutant:
@@ -118,7 +118,7 @@ MUTANTS: Final = (
         "worker_not_told_what_others_changed",
         "it has the object from last time, and runs the next call on that, whoever has changed it since",
         Change(
-            "quorate.services.objects.works",
+            "quorate.services.objects.workers.client",
             "elif revision and cached[1] == revision:",
             "elif revision:",
         ),
@@ -128,7 +128,7 @@ MUTANTS: Final = (
         "work queued behind a slow method runs twice; the first result is committed, and the next call sees the second",
         Change(_RUNNER, "self._last_cache_tag = self._last_cache_tag + 1", "self._last_cache_tag + calls.work"),
         Change(
-            "quorate.services.objects.worker_pair",
+            "quorate.services.objects.workers.pool",
             "(isinstance(work, Send) or self._is_slow(work))",
             "isinstance(work, Send)",
         ),
@@ -157,7 +157,7 @@ MUTANTS: Final = (
         "token_of_what_is_not_applied_yet",
         "a write is answered amid its entry, and the next node has only what came before",
         Change(
-            "quorate.node.group",
+            "quorate.node.replication.group",
             "return self.applied_position + self._holds_partial_entry()",
             "return self.applied_position",
         ),

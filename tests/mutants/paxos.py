@@ -7,11 +7,11 @@ from typing import Final
 from tests.mutants.mutant import Change, Mutant
 
 _CANDIDATE: Final = "quorate.consensus.paxos.candidate"
-_CORE: Final = "quorate.consensus.paxos.core"
+_CORE: Final = "quorate.consensus.paxos.state"
 _FOLLOWER: Final = "quorate.consensus.paxos.follower"
 _LEADER: Final = "quorate.consensus.paxos.leader"
 _REPLICA: Final = "quorate.consensus.paxos.replica"
-_STABLE_LEADER: Final = "quorate.consensus.stable_leader"
+_STABLE_LEADER: Final = "quorate.consensus.common.base_leader"
 
 _SEND: Final = "if self.promise_is_durable() and not (isinstance(message, Accepted) and not self._holds(message)):"
 

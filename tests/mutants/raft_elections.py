@@ -6,7 +6,7 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_CORE: Final = "quorate.consensus.raft.core"
+_CORE: Final = "quorate.consensus.raft.state"
 _REPLICA: Final = "quorate.consensus.raft.replica"
 _CANDIDATE: Final = "quorate.consensus.raft.candidate"
 
@@ -21,7 +21,7 @@ MUTANTS: Final = (
         "a server that nobody would elect disturbs nobody: it stands without a pre-vote, again and again",
         (
             Change(
-                "quorate.consensus.pre_vote",
+                "quorate.consensus.common.pre_vote",
                 """        self._leave()
         self._role = self._candidate(pre_vote=True)
         self._count()
@@ -36,7 +36,7 @@ MUTANTS: Final = (
         "slow disks keep a leader: an election gets no longer than a silent leader, however long its syncs take",
         (
             Change(
-                "quorate.consensus.timing",
+                "quorate.consensus.common.election_timeout",
                 "return max(1, min(wanted_ms, self.max_election_timeout_ms) // self.election_timeout_ms)",
                 "return 1",
             ),

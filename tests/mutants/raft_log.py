@@ -6,11 +6,11 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_CORE: Final = "quorate.consensus.raft.core"
-_LOG_CORE: Final = "quorate.consensus.log_core"
+_CORE: Final = "quorate.consensus.raft.state"
+_LOG_CORE: Final = "quorate.consensus.common.log_state"
 _FOLLOWER: Final = "quorate.consensus.raft.follower"
 _LEADER: Final = "quorate.consensus.raft.leader"
-_STABLE_LEADER: Final = "quorate.consensus.stable_leader"
+_STABLE_LEADER: Final = "quorate.consensus.common.base_leader"
 
 MUTANTS: Final = (
     Mutant(

@@ -6,12 +6,12 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_BARRIERS: Final = "quorate.consensus.barriers"
-_FOLLOWER: Final = "quorate.consensus.base_follower"
-_LEADER: Final = "quorate.consensus.stable_leader"
+_BARRIERS: Final = "quorate.consensus.common.read_index"
+_FOLLOWER: Final = "quorate.consensus.common.base_follower"
+_LEADER: Final = "quorate.consensus.common.base_leader"
 _RAFT: Final = "quorate.consensus.raft.replica"
-_GROUP: Final = "quorate.node.group"
-_CONNECTION: Final = "quorate.services.zookeeper.connection"
+_GROUP: Final = "quorate.node.replication.group"
+_CONNECTION: Final = "quorate.services.zookeeper.server.connection"
 
 MUTANTS: Final = (
     Mutant(

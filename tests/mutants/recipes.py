@@ -6,18 +6,18 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_CELL: Final = "quorate.client.cell"
-_FOLLOW: Final = "quorate.client.follow"
-_HOLDING: Final = "quorate.client.recipes.holding"
+_CELL: Final = "quorate.client.shared.cas_loop"
+_FOLLOW: Final = "quorate.client.shared.prefix_cache"
+_HOLDING: Final = "quorate.client.recipes.lock_base"
 _JOB: Final = "quorate.client.recipes.job"
-_JOB_MOVES: Final = "quorate.client.recipes.job_moves"
-_LIMITER: Final = "quorate.client.recipes.limiter"
-_LINE: Final = "quorate.client.recipes.line"
-_ONCE: Final = "quorate.client.once"
+_JOB_MOVES: Final = "quorate.client.recipes.job_transitions"
+_LIMITER: Final = "quorate.client.recipes.rate_limiter"
+_LINE: Final = "quorate.client.recipes.wait_queue"
+_ONCE: Final = "quorate.client.shared.exactly_once"
 _RWLOCK: Final = "quorate.client.recipes.rwlock"
 _SEMAPHORE: Final = "quorate.client.recipes.semaphore"
-_SESSION: Final = "quorate.client.session"
-_TRANSACTION: Final = "quorate.client.transaction"
+_SESSION: Final = "quorate.client.shared.session"
+_TRANSACTION: Final = "quorate.client.kv.transaction"
 
 
 def _recipe(name: str, breaks: str, *changes: Change) -> Mutant:

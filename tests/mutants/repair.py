@@ -6,10 +6,10 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_REPLICA: Final = "quorate.consensus.base_replica"
-_FOLDER: Final = "quorate.node.data_folder"
-_ROSTER: Final = "quorate.node.roster"
-_STORE: Final = "quorate.services.cluster.store"
+_REPLICA: Final = "quorate.consensus.common.base_replica"
+_FOLDER: Final = "quorate.node.data_dir"
+_ROSTER: Final = "quorate.node.membership.peer_admission"
+_STORE: Final = "quorate.services.membership.store"
 
 MUTANTS: Final = (
     Mutant(

@@ -6,10 +6,10 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_LOG: Final = "quorate.storage.log"
-_GROUPS: Final = "quorate.storage.log_groups"
-_BLOCKS: Final = "quorate.storage.log_blocks"
-_RECOVERY: Final = "quorate.storage.log_recovery"
+_LOG: Final = "quorate.storage.wal.log"
+_GROUPS: Final = "quorate.storage.wal.retention"
+_BLOCKS: Final = "quorate.storage.wal.format"
+_RECOVERY: Final = "quorate.storage.wal.recovery"
 _SNAPSHOTS: Final = "quorate.storage.snapshots"
 
 MUTANTS: Final = (

@@ -59,9 +59,9 @@ def test_whoever_imports_the_module_gets_the_changed_one(name: str) -> None:
     done = run_python(
         f"mutant = catalogue.MUTANTS[{name!r}]",
         "apply.apply(mutant)",
-        "import quorate.simulation.run",  # everything that a node is made of, and its services
+        "import quorate.simulation.runner.run",  # everything that a node is made of, and its services
         "apply.check_applied(mutant)",
-        "from quorate.services.zookeeper import store",
+        "from quorate.services.zookeeper.store import store",
         "print(hasattr(store, '_is_gone'))",
     )
     assert done.returncode == 0, done.stderr
@@ -69,7 +69,9 @@ def test_whoever_imports_the_module_gets_the_changed_one(name: str) -> None:
 
 
 def test_a_mutant_that_comes_too_late_or_is_not_used_is_an_error() -> None:
-    late = run_python("import quorate.consensus.raft.core", "apply.apply(catalogue.MUTANTS['vote_without_persisting'])")
+    late = run_python(
+        "import quorate.consensus.raft.state", "apply.apply(catalogue.MUTANTS['vote_without_persisting'])"
+    )
     assert late.returncode != 0 and "imported before it was applied" in late.stderr
     unused = run_python(
         "mutant = catalogue.MUTANTS['vote_without_persisting']", "apply.apply(mutant)", "apply.check_applied(mutant)"

@@ -1,4 +1,5 @@
-"""Bugs in handing the leadership over: Raft thesis section 3.10, and what nodes hold meanwhile (`node.handover`)."""
+"""Bugs in handing the leadership over: Raft thesis section 3.10, and what nodes hold meanwhile
+(`node.replication.leader_transfer`)."""
 
 from __future__ import annotations
 
@@ -6,9 +7,9 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_LEADER: Final = "quorate.consensus.stable_leader"
+_LEADER: Final = "quorate.consensus.common.base_leader"
 _REPLICA: Final = "quorate.consensus.raft.replica"
-_PROPOSALS: Final = "quorate.node.proposals"
+_PROPOSALS: Final = "quorate.node.replication.proposals"
 
 MUTANTS: Final = (
     Mutant(

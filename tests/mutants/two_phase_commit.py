@@ -6,10 +6,10 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_CORE: Final = "quorate.transactions.core"
-_COORDINATOR: Final = "quorate.transactions.coordinator"
-_PARTICIPANT: Final = "quorate.transactions.participant"
-_STATES: Final = "quorate.transactions.states"
+_CORE: Final = "quorate.textbook.two_phase_commit.base"
+_COORDINATOR: Final = "quorate.textbook.two_phase_commit.coordinator"
+_PARTICIPANT: Final = "quorate.textbook.two_phase_commit.participant"
+_STATES: Final = "quorate.textbook.two_phase_commit.states"
 
 
 def _at_once(messages: str) -> Change:

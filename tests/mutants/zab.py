@@ -6,12 +6,12 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_CORE: Final = "quorate.consensus.zab.core"
-_LOG_CORE: Final = "quorate.consensus.log_core"
+_CORE: Final = "quorate.consensus.zab.state"
+_LOG_CORE: Final = "quorate.consensus.common.log_state"
 _DISCOVERY: Final = "quorate.consensus.zab.discovery"
 _FOLLOWER: Final = "quorate.consensus.zab.follower"
 _LEADER: Final = "quorate.consensus.zab.leader"
-_STABLE_LEADER: Final = "quorate.consensus.stable_leader"
+_STABLE_LEADER: Final = "quorate.consensus.common.base_leader"
 _LOOKING: Final = "quorate.consensus.zab.looking"
 _REPLICA: Final = "quorate.consensus.zab.replica"
 

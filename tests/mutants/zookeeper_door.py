@@ -6,11 +6,11 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_CLOCK: Final = "quorate.services.keepalive.clock"
-_CONNECTION: Final = "quorate.services.zookeeper.connection"
-_DOOR: Final = "quorate.services.zookeeper.door"
-_SESSIONS: Final = "quorate.services.zookeeper.session_manager"
-_WATCHES: Final = "quorate.services.zookeeper.watches"
+_CLOCK: Final = "quorate.services.common.expiry_queue"
+_CONNECTION: Final = "quorate.services.zookeeper.server.connection"
+_DOOR: Final = "quorate.services.zookeeper.frontend"
+_SESSIONS: Final = "quorate.services.zookeeper.server.session_manager"
+_WATCHES: Final = "quorate.services.zookeeper.server.watches"
 
 MUTANTS: Final = (
     Mutant(

@@ -6,10 +6,10 @@ from typing import Final
 
 from tests.mutants.mutant import Change, Mutant
 
-_MULTI: Final = "quorate.services.zookeeper.multi"
-_SNAPSHOT: Final = "quorate.services.zookeeper.snapshot"
-_STORE: Final = "quorate.services.zookeeper.store"
-_TREE: Final = "quorate.services.zookeeper.tree"
+_MULTI: Final = "quorate.services.zookeeper.store.multi"
+_SNAPSHOT: Final = "quorate.services.zookeeper.store.snapshot"
+_STORE: Final = "quorate.services.zookeeper.store.store"
+_TREE: Final = "quorate.services.zookeeper.store.tree"
 
 MUTANTS: Final = (
     Mutant(

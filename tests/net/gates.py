@@ -6,9 +6,9 @@ import dataclasses
 from random import Random
 from typing import Any
 
-from quorate.net.handshake import Handshake, LocalIdentity, NodeTls, PeerIdentity
-from quorate.net.handshake_messages import HandshakeRefused, RefusalCode
-from quorate.net.secret import Secret
+from quorate.net.peer.handshake import Handshake, LocalIdentity, NodeTls, PeerIdentity
+from quorate.net.peer.handshake_messages import HandshakeRefused, RefusalCode
+from quorate.net.peer.shared_secret_auth import Secret
 
 
 def incarnation(node: int) -> str:

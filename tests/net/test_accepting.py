@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from quorate.net.accepting import listen
+from quorate.net.server.acceptor import listen
 from tests.net.grpc.bad_clients import until
 
 HOST = "127.0.0.1"

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.net.frames import KEEP_ALIVE, FrameDecoder, FrameEncoder, FrameError
+from quorate.net.framing import KEEP_ALIVE, FrameDecoder, FrameEncoder, FrameError
 
 
 @given(values=st.lists(st.lists(st.integers(0, 1 << 40), max_size=20), max_size=20), cuts=st.lists(st.integers(1, 50)))

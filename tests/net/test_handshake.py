@@ -12,10 +12,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from quorate._version import __version__
-from quorate.formats import NEWEST, OLDEST
-from quorate.net.connection import HANDSHAKE_FRAME_BYTES
-from quorate.net.handshake import WIRE_VERSION, Handshake, LocalIdentity, PeerIdentity, conclude_probe, greet
-from quorate.net.handshake_messages import (
+from quorate.net.peer.connection import HANDSHAKE_FRAME_BYTES
+from quorate.net.peer.handshake import WIRE_VERSION, Handshake, LocalIdentity, PeerIdentity, conclude_probe, greet
+from quorate.net.peer.handshake_messages import (
     ANY_NODE,
     HandshakeRefused,
     Hello,
@@ -25,7 +24,8 @@ from quorate.net.handshake_messages import (
     Unwelcome,
     Welcome,
 )
-from quorate.storage.disk import DiskFull
+from quorate.runtime.format_version import NEWEST, OLDEST
+from quorate.storage.disk.api import DiskFull
 from tests.net.gates import RememberingGate, identity, incarnation
 
 WIPED = "ff" * 16

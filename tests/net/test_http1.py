@@ -15,11 +15,11 @@ from typing import TypeVar
 import pytest
 
 from quorate.net.http1.client import HttpClient
+from quorate.net.http1.fast_path import PlainReader, write_head
 from quorate.net.http1.messages import Answer, Answering, Coming, Request, Stream, text_answer
-from quorate.net.http1.plain import PlainReader, write_head
 from quorate.net.http1.server import HttpOptions, HttpServer
-from quorate.net.turns import Turns
-from quorate.simulation.scheduler import Simulation
+from quorate.net.server.input_scheduler import Turns
+from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
 OPTIONS = HttpOptions(max_connections=4, max_body_bytes=100_000, keep_alive_s=5.0)

@@ -10,12 +10,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from quorate.net.connection import Direction
-from quorate.net.handshake_messages import RefusalCode
-from quorate.net.links import Links
-from quorate.net.listener import MAX_STRANGERS, PeerListener
-from quorate.net.refusals import LOG_INTERVAL_S, MAX_REMEMBERED, Refusals
-from quorate.simulation.scheduler import Simulation, UnhandledError
+from quorate.net.peer.connection import Direction
+from quorate.net.peer.handshake_messages import RefusalCode
+from quorate.net.peer.listener import MAX_STRANGERS, PeerListener
+from quorate.net.peer.transport import Links
+from quorate.net.server.rejection_log import LOG_INTERVAL_S, MAX_REMEMBERED, Refusals
+from quorate.simulation.runtime.scheduler import Simulation, UnhandledError
 from tests.net.gates import RememberingGate, identity, incarnation
 
 PORT = 7400

@@ -14,14 +14,14 @@ import pytest
 import uvloop
 
 from quorate._version import __version__
-from quorate.net.connection import Direction
-from quorate.net.handshake import WIRE_VERSION, LocalIdentity, NodeTls
-from quorate.net.handshake_messages import ANY_NODE, HandshakeRefused, Portrait, RefusalCode
-from quorate.net.links import Links
-from quorate.net.listener import PeerListener
-from quorate.net.probe import probe
-from quorate.net.turns import Turns
-from quorate.simulation.scheduler import Simulation
+from quorate.net.peer.connection import Direction
+from quorate.net.peer.handshake import WIRE_VERSION, LocalIdentity, NodeTls
+from quorate.net.peer.handshake_messages import ANY_NODE, HandshakeRefused, Portrait, RefusalCode
+from quorate.net.peer.listener import PeerListener
+from quorate.net.peer.probe import probe
+from quorate.net.peer.transport import Links
+from quorate.net.server.input_scheduler import Turns
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.net.gates import RememberingGate, identity, incarnation
 
 HOST = "127.0.0.1"

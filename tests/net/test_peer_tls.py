@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from quorate.certificates import Authority
-from quorate.net.connection import Direction
-from quorate.net.contexts import node_context, server_context
-from quorate.net.credentials import Context, Credentials
-from quorate.net.handshake_messages import HandshakeRefused
-from quorate.net.probe import probe
+from quorate.net.peer.connection import Direction
+from quorate.net.peer.handshake_messages import HandshakeRefused
+from quorate.net.peer.probe import probe
+from quorate.net.tls.contexts import node_context, server_context
+from quorate.net.tls.credentials import Context, Credentials
+from quorate.security.ca import Authority
 from tests.net.gates import RememberingGate, identity
 from tests.net.test_loops import HOST, Station, Work, free_ports, on_asyncio, on_uvloop
 

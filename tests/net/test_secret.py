@@ -11,13 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.net.frames import FrameEncoder
-from quorate.net.handshake import Handshake, greet
-from quorate.net.handshake_messages import ANY_NODE, HandshakeRefused, Purpose
-from quorate.net.probe import probe
-from quorate.net.secret import AcceptingProof, Challenge, DiallingProof, Response, Secret
-from quorate.simulation.machine import Machine
-from quorate.simulation.scheduler import Simulation
+from quorate.net.framing import FrameEncoder
+from quorate.net.peer.handshake import Handshake, greet
+from quorate.net.peer.handshake_messages import ANY_NODE, HandshakeRefused, Purpose
+from quorate.net.peer.probe import probe
+from quorate.net.peer.shared_secret_auth import AcceptingProof, Challenge, DiallingProof, Response, Secret
+from quorate.simulation.runtime.machine import Machine
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.net.gates import RememberingGate, identity
 from tests.net.test_links import HOSTS, PORT, Station, start, wait
 

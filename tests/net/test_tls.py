@@ -16,13 +16,13 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA384
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
-from quorate.certificates import Authority
-from quorate.holders import Holder
-from quorate.net.contexts import server_context
-from quorate.net.credentials import Credentials
-from quorate.net.principal import ANYBODY, Principal, Proof, principal_of
-from quorate.net.tls import Entrance
-from quorate.net.turns import Turns
+from quorate.net.server.input_scheduler import Turns
+from quorate.net.tls.contexts import server_context
+from quorate.net.tls.credentials import Credentials
+from quorate.net.tls.server import Entrance
+from quorate.security.ca import Authority
+from quorate.security.certificate_identity import Holder
+from quorate.security.principal import ANYBODY, Principal, Proof, principal_of
 from tests.garbage import alive, without_collector
 from tests.net.grpc.bad_clients import until
 from tests.simulation.loops import BuildLoop, run

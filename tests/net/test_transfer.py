@@ -10,20 +10,20 @@ from random import Random
 import msgspec
 import pytest
 
-from quorate.net.connection import Direction
-from quorate.net.frames import FrameEncoder
-from quorate.net.handshake import Handshake
-from quorate.net.handshake_messages import Purpose, Welcome
-from quorate.net.listener import PeerListener
-from quorate.net.transfer import (
+from quorate.net.framing import FrameEncoder
+from quorate.net.peer.connection import Direction
+from quorate.net.peer.handshake import Handshake
+from quorate.net.peer.handshake_messages import Purpose, Welcome
+from quorate.net.peer.listener import PeerListener
+from quorate.net.peer.snapshot_transfer import (
     STRANGERS_SNAPSHOT_BYTES,
     Offer,
     TransferFailed,
     TransferReceiver,
     send_snapshot,
 )
-from quorate.simulation.disk import SimulatedDisk
-from quorate.simulation.scheduler import Simulation
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.scheduler import Simulation
 from quorate.storage.snapshots import SnapshotInfo, Snapshots
 from tests.net.gates import RememberingGate, identity, incarnation
 

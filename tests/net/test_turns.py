@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate.net.errors import ContainedError
-from quorate.net.turns import CLOSED_AT_ONCE, FIRST_SHARE_BYTES, LITTLE_BYTES, TURN_S, Turns
+from quorate.net.server.errors import ContainedError
+from quorate.net.server.input_scheduler import CLOSED_AT_ONCE, FIRST_SHARE_BYTES, LITTLE_BYTES, TURN_S, Turns
 
 WORK_S = TURN_S / 4
 """What acting on any input takes here."""

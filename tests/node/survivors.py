@@ -8,20 +8,20 @@ from contextlib import closing
 
 import msgspec
 
-from quorate.consensus.membership import Configuration
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.consensus.records import CompactedThrough, Entry, Record, SaveEntry, SaveState
-from quorate.node.protocols import protocols_in, without_sizes
-from quorate.node.snapshot_header import GroupSlice
-from quorate.node.wire import Batch, Payload, PayloadCodec
-from quorate.services.cluster.commands import Add, AnyCommand, Form, Member, Reached, encode
-from quorate.services.cluster.store import ClusterStore
-from quorate.services.zookeeper.commands import create_session
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.records import CompactedThrough, Entry, Record, SaveEntry, SaveState
+from quorate.consensus.registry import PROTOCOLS
+from quorate.node.config.protocols import protocols_in, without_sizes
+from quorate.node.replication.messages import Batch, Payload, PayloadCodec
+from quorate.node.replication.snapshot_header import GroupSlice
+from quorate.services.membership.commands import Add, AnyCommand, Form, Member, Reached, encode
+from quorate.services.membership.store import ClusterStore
+from quorate.services.zookeeper.store.commands import create_session
 from quorate.storage.backup import BackupEncoder, BackupHeader
-from quorate.storage.disk import Disk
-from quorate.storage.identity import Identity
-from quorate.storage.log import Log
+from quorate.storage.datadir.metadata import Identity
+from quorate.storage.disk.api import Disk
 from quorate.storage.snapshots import SnapshotInfo, Snapshots
+from quorate.storage.wal.log import Log
 from tests.services.zookeeper.store_helpers import Writer
 
 CLUSTER_ID = "c" * 32

@@ -14,11 +14,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.net.http1.messages import Answer, BadRequest, Reply, Request, Stream, json_answer
-from quorate.node.admin import OPTIONS, AdminListener, AdminPages, Body, Kept, observing_pages
-from quorate.node.config import make_config
-from quorate.node.gate import Gate
-from quorate.node.health import MAX_LAG_ENTRIES, health, livez, readyz
-from quorate.simulation.scheduler import Simulation
+from quorate.node.admin.health import MAX_LAG_ENTRIES, health, livez, readyz
+from quorate.node.admin.server import OPTIONS, AdminListener, AdminPages, Body, Kept, observing_pages
+from quorate.node.config.config import make_config
+from quorate.node.security.authorizer import Gate
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.node.status_documents import FORMING, group, member, status
 from tests.node.whole_nodes import WholeNodes
 

@@ -10,10 +10,10 @@ from typing import NoReturn
 import pytest
 
 import quorate
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.net.turns import LITTLE_BYTES
-from quorate.services.etcd.watching import Watching
-from quorate.services.zookeeper.connection import Connection
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.net.server.input_scheduler import LITTLE_BYTES
+from quorate.services.etcd.watch import Watching
+from quorate.services.zookeeper.server.connection import Connection
 
 LIMIT_S = 30
 WATCH_FROM_REVISION_1 = b'{"create_request": {"key": "YQ==", "start_revision": 1}}'

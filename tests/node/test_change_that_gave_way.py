@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from quorate.consensus.membership import Configuration, decode_configuration
-from quorate.consensus.replica import ChangeMembers
-from quorate.node.snapshot_header import read_header
+from quorate.consensus.api.membership import Configuration, decode_configuration
+from quorate.consensus.api.replica import ChangeMembers
+from quorate.node.replication.snapshot_header import read_header
 from tests.node.whole_nodes import WholeNodes
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from quorate.node.collector import (
+from quorate.node.host.gc_tuning import (
     FREEZE_AFTER_S,
     MIN_FULL_INTERVAL_S,
     OLD_INTERVAL_S,
@@ -20,7 +20,7 @@ from quorate.node.collector import (
     collect_if_crowded,
     tune_collector,
 )
-from quorate.simulation.scheduler import Simulation
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.node.whole_nodes import WholeNodes
 
 

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.node.snapshotting import DamagedData
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.node.replication.snapshotter import DamagedData
 from tests.node.whole_nodes import WholeNodes, endpoint_of
 
 

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.node.addresses import Address, parse_address
-from quorate.node.config import (
+from quorate.node.config.address import Address, parse_address
+from quorate.node.config.config import (
     SERVICE_GROUPS,
     ConfigError,
     EtcdConfig,
@@ -27,8 +27,8 @@ from quorate.node.config import (
     make_config,
     render_config,
 )
-from quorate.node.objects_settings import ObjectsConfig
-from quorate.node.settings_reader import RENAMED_KEYS
+from quorate.node.config.objects import ObjectsConfig
+from quorate.node.config.reader import RENAMED_KEYS
 
 MINIMAL = """
 cluster = "lab"

@@ -12,17 +12,17 @@ from typing import Any, cast
 import pytest
 
 from quorate.net.http1.messages import Answer, Request, Stream
-from quorate.node.badges import LINK_S, STAY_S, Badges, make_link
-from quorate.node.config import make_config
-from quorate.node.gate import Gate, Right
-from quorate.node.tokens import Tokens
-from quorate.node.wire import Look, Report
-from quorate.pages import POLICY, read_page
-from quorate.simulation.cluster import SERVICE_GROUP
+from quorate.node.config.config import make_config
+from quorate.node.replication.messages import Look, Report
+from quorate.node.security.authorizer import Gate, Right
+from quorate.node.security.bearer_tokens import Tokens
+from quorate.node.security.browser_sessions import LINK_S, STAY_S, Badges, make_link
+from quorate.simulation.harness.cluster import SERVICE_GROUP
+from quorate.web import POLICY, read_page
 from tests.node.whole_nodes import WholeNodes
 from tests.support.paths import ROOT
 
-PAGES = ROOT / "src" / "quorate" / "pages"
+PAGES = ROOT / "src" / "quorate" / "web"
 HEADERS = {"host": "127.0.0.1:4181", "content-type": "application/json"}
 
 

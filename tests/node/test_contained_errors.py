@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 from quorate.net.grpc.framing import PREFIX
-from quorate.net.grpc.server import GrpcServer
-from quorate.net.grpc.server_connection import ServerConnection
+from quorate.net.grpc.server.connection import ServerConnection
+from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.http1.server import HttpConnection
 from quorate.net.http2.headers import encode
-from quorate.services.zookeeper.connection import Connection
+from quorate.services.zookeeper.server.connection import Connection
 from quorate.testing.server import Server
 
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from quorate.node.addresses import Address
-from quorate.node.config import LimitsConfig, ListenConfig, NodeConfig
-from quorate.node.descriptors import connections_within, fit_connections
-from quorate.node.protection import TlsConfig
+from quorate.node.config.address import Address
+from quorate.node.config.config import LimitsConfig, ListenConfig, NodeConfig
+from quorate.node.config.security import TlsConfig
+from quorate.node.host.fd_limit import connections_within, fit_connections
 
 CONFIG = NodeConfig(
     "paris",

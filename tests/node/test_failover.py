@@ -12,8 +12,8 @@ from random import Random
 
 import pytest
 
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.client.zookeeper_errors import ConnectionLoss, NoNode
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.client.zookeeper.errors import ConnectionLoss, NoNode
 from tests.marks import thorough
 from tests.node.whole_nodes import WholeNodes, endpoint_of, retry
 

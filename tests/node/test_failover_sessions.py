@@ -8,11 +8,11 @@ from random import Random
 
 import pytest
 
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.node.config import LimitsConfig, NodeConfig, TimingConfig
-from quorate.node.group import ReplicatedGroup
-from quorate.node.snapshotting import Snapshotter
-from quorate.services.zookeeper.protocol import PING_XID, Create, Op
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.node.config.config import LimitsConfig, NodeConfig, TimingConfig
+from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.snapshotter import Snapshotter
+from quorate.wire.zookeeper.protocol import PING_XID, Create, Op
 from tests.node.whole_nodes import WholeNodes, endpoint_of
 from tests.services.zookeeper.raw import Raw
 

@@ -8,11 +8,11 @@ from collections.abc import Awaitable
 
 import pytest
 
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.client.zookeeper_errors import ServerError, ZooKeeperError
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.client.zookeeper.errors import ServerError, ZooKeeperError
 from quorate.net.http1.messages import Answer, Stream
-from quorate.node.operations import Operations
-from quorate.node.repair import can_be_refilled
+from quorate.node.admin.operations import Operations
+from quorate.node.rejoin import can_be_refilled
 from tests.node.whole_nodes import WholeNodes, endpoint_of, retry
 
 

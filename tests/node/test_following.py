@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from quorate.node.following import MAX_FOLLOWING_MS, Following
-from quorate.node.wire import Batch
-from quorate.services.interface import LARGE_COMMAND_BYTES
+from quorate.node.replication.apply_lag import MAX_FOLLOWING_MS, Following
+from quorate.node.replication.messages import Batch
+from quorate.services.api import LARGE_COMMAND_BYTES
 
 NODE, PEER, SLOW = 1, 2, 3
 LARGE = bytes(LARGE_COMMAND_BYTES)

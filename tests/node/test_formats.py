@@ -6,22 +6,22 @@ import dataclasses
 
 import pytest
 
-from quorate.formats import NEWEST, OLDEST, UnknownFormat
-from quorate.net.handshake import LocalIdentity
-from quorate.node.roster import Roster
-from quorate.services.cluster.commands import Add
-from quorate.simulation.disk import SimulatedDisk
+from quorate.net.peer.handshake import LocalIdentity
+from quorate.node.membership.peer_admission import Roster
+from quorate.runtime.format_version import NEWEST, OLDEST, UnknownFormat
+from quorate.services.membership.commands import Add
+from quorate.simulation.runtime.disk import SimulatedDisk
 from tests.node.test_failover import client_of
 from tests.node.whole_nodes import WholeNodes
 
 FORMATS = {
-    "quorate.formats.NEWEST": f"identity.json has format {NEWEST}",
-    "quorate.storage.log_segments.FORMAT_VERSION": r"log/0+1\.segment has format 2",
+    "quorate.runtime.format_version.NEWEST": f"identity.json has format {NEWEST}",
+    "quorate.storage.wal.segments.FORMAT_VERSION": r"log/0+1\.segment has format 2",
     "quorate.consensus.raft.hard_state._VERSION": "the hard state of Raft in the log has format 1",
     "quorate.consensus.zab.hard_state._VERSION": "the hard state of ZAB in the log has format 1",
     "quorate.storage.snapshots.FORMAT_VERSION": r"snapshots/1-.*\.snapshot has format 1",
-    "quorate.services.zookeeper.snapshot.READABLE_VERSIONS": "the snapshot of zookeeper has format 2",
-    "quorate.services.cluster.store._FORMAT": "the list of members has format 1",
+    "quorate.services.zookeeper.store.snapshot.READABLE_VERSIONS": "the snapshot of zookeeper has format 2",
+    "quorate.services.membership.store._FORMAT": "the list of members has format 1",
 }
 """Where a release says what it reads -> how another one is told from it."""
 
@@ -59,8 +59,8 @@ def test_another_format_is_refused_by_name_and_nothing_is_touched(monkeypatch: p
     assert len([path for path in before if path.startswith("snapshots/")]) == 2
     for constant, said in FORMATS.items():
         with monkeypatch.context() as release:
-            if constant == "quorate.formats.NEWEST":
-                release.setattr("quorate.formats.OLDEST", 9)
+            if constant == "quorate.runtime.format_version.NEWEST":
+                release.setattr("quorate.runtime.format_version.OLDEST", 9)
             release.setattr(constant, (9,) if constant.endswith("VERSIONS") else 9)
             cluster.start(0)
             cluster.pass_time(1)
@@ -90,7 +90,7 @@ class Upgraded(WholeNodes):
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *newer: int, spares: int = 0) -> None:
         super().__init__(3, spares=spares)
         self.newer = {*newer}
-        for module in ("formats", "node.wire"):
+        for module in ("runtime.format_version", "node.replication.messages"):
             monkeypatch.setattr(f"quorate.{module}.NEWEST", NEWEST + 1)
         local = Roster.local
 

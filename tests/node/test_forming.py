@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.node.addresses import Address
-from quorate.node.config import ListenConfig, NodeConfig
-from quorate.node.roster import ALONE_MS, TRY_ANOTHER_MS, Roster, Standing
-from quorate.services.cluster.commands import Add, Form, Member, Promote
-from quorate.services.cluster.store import ClusterStore
-from quorate.simulation.disk import SimulatedDisk
-from quorate.storage.identity import FILE_NAME, Identity
+from quorate.consensus.registry import PROTOCOLS
+from quorate.node.config.address import Address
+from quorate.node.config.config import ListenConfig, NodeConfig
+from quorate.node.membership.peer_admission import ALONE_MS, TRY_ANOTHER_MS, Roster, Standing
+from quorate.services.membership.commands import Add, Form, Member, Promote
+from quorate.services.membership.store import ClusterStore
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.storage.datadir.metadata import FILE_NAME, Identity
 from tests.node.whole_nodes import WholeNodes
 
 

@@ -13,15 +13,15 @@ from typing import Any
 
 import pytest
 
-from quorate.certificates import Authority
-from quorate.holders import Holder, Kind
 from quorate.net.http1.messages import Answer, Answering, BadRequest, Request, Stream, json_answer
-from quorate.net.principal import ANYBODY, Principal, Proof
-from quorate.node import audit
-from quorate.node.admin import AdminPages, Body, observing_pages
-from quorate.node.audit import AuditLog
-from quorate.node.config import NodeConfig, make_config
-from quorate.node.gate import Gate
+from quorate.node.admin.server import AdminPages, Body, observing_pages
+from quorate.node.config.config import NodeConfig, make_config
+from quorate.node.security import audit_log
+from quorate.node.security.audit_log import AuditLog
+from quorate.node.security.authorizer import Gate
+from quorate.security.ca import Authority
+from quorate.security.certificate_identity import Holder, Kind
+from quorate.security.principal import ANYBODY, Principal, Proof
 from tests.node.status_documents import status
 
 CHANGE = {"change": "add", "node": 3}
@@ -308,24 +308,24 @@ def test_a_flood_of_refusals_leaves_room_for_others(tmp_path: Path) -> None:
     settings = config(tmp_path, audit={"file": "a.log"})
 
     def flood(log: AuditLog) -> None:
-        for _ in range(audit.REFUSED_AT_ONCE + 500):
+        for _ in range(audit_log.REFUSED_AT_ONCE + 500):
             log.refuse("admin", ANYBODY, "10.0.0.9", "GET /", "unauthorized")
         log.note("admin", ANYBODY, "10.0.0.1", "POST /members", CHANGE, "ok")
 
     logged(settings, flood)
     written = lines(tmp_path / "a.log")
-    assert len(written) == audit.REFUSED_AT_ONCE + 1
+    assert len(written) == audit_log.REFUSED_AT_ONCE + 1
     assert (written[-1]["details"], written[-1]["dropped"]) == (CHANGE, 500)
 
 
 def test_a_long_audit_log_is_put_aside_and_old_ones_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(audit, "LIMIT_BYTES", 1_000)
+    monkeypatch.setattr(audit_log, "LIMIT_BYTES", 1_000)
     settings = config(tmp_path, audit={"file": "a.log"})
-    for number in range(audit.KEPT_FILES + 3):
+    for number in range(audit_log.KEPT_FILES + 3):
         logged(settings, lambda log, n=number: log.note("admin", ANYBODY, "", f"call {n}", "x" * 1_000, "ok"))  # type: ignore[misc]
     kept = {file.name: [line["operation"] for line in lines(file)] for file in tmp_path.iterdir()}
-    newest = audit.KEPT_FILES + 2
-    older = {f"a.log.{number}": [f"call {newest - number}"] for number in range(1, audit.KEPT_FILES + 1)}
+    newest = audit_log.KEPT_FILES + 2
+    older = {f"a.log.{number}": [f"call {newest - number}"] for number in range(1, audit_log.KEPT_FILES + 1)}
     assert kept == {"a.log": [f"call {newest}"], **older}
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorate.node.legacy_status import from_legacy, to_legacy
+from quorate.node.admin.legacy_status import from_legacy, to_legacy
 
 CURRENT = {
     "term": 7,

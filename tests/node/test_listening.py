@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from quorate.node import process
-from quorate.node.addresses import Address
-from quorate.node.config import ListenConfig, NodeConfig
-from quorate.node.listening import address_problem, listener_problems
+from quorate.node import main
+from quorate.node.config.address import Address
+from quorate.node.config.config import ListenConfig, NodeConfig
+from quorate.node.host.port_check import address_problem, listener_problems
 
 HOST = "127.0.0.1"
 FREE = Address(HOST, 0)
@@ -37,8 +37,8 @@ def config(folder: Path, **listen: Address) -> NodeConfig:
 def test_a_taken_address_is_named_by_its_setting_and_decides_nothing(
     tmp_path: Path, taken: Address, listener: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    code = asyncio.run(process._run(config(tmp_path, **{listener: taken})))
-    assert code == process.EXIT_FAILED
+    code = asyncio.run(main._run(config(tmp_path, **{listener: taken})))
+    assert code == main.EXIT_FAILED
     assert f"cannot start: listen.{listener} = {taken} is in use by another program" in caplog.text
     assert not (tmp_path / "identity.json").exists() and not (tmp_path / "log").exists()
 

@@ -10,7 +10,7 @@ import pytest
 
 SPEAKER = """
 import logging
-from quorate.logs import LogConfig, set_up_logging
+from quorate.runtime.log_config import LogConfig, set_up_logging
 set_up_logging(LogConfig("warning", "%s"), 2)
 log = logging.getLogger("quorate.node.disk")
 log.info("nothing new")

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.services.cluster.commands import Add, Promote
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.services.membership.commands import Add, Promote
 from tests.marks import thorough
 from tests.node.whole_nodes import WholeNodes, endpoint_of
 

@@ -7,11 +7,11 @@ from random import Random
 
 import pytest
 
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.client.zookeeper_errors import ZooKeeperError
-from quorate.services.cluster.commands import Add, Promote, Remove
-from quorate.simulation.cluster import client_host
-from quorate.storage.log_segments import segment_path
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.client.zookeeper.errors import ZooKeeperError
+from quorate.services.membership.commands import Add, Promote, Remove
+from quorate.simulation.harness.cluster import client_host
+from quorate.storage.wal.segments import segment_path
 from tests.marks import thorough
 from tests.node.whole_nodes import WholeNodes
 

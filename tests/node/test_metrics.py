@@ -13,11 +13,11 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import REGISTRY
 
-from quorate.consensus.replica import Leadership, Role
-from quorate.node.metrics import HANDOVER_REASONS, Histogram, Metrics, MetricsPage
-from quorate.node.stalls import Stall
-from quorate.services.cluster.store import ClusterStore
-from quorate.services.zookeeper.store import Store
+from quorate.consensus.api.replica import Leadership, Role
+from quorate.node.monitoring.metrics import HANDOVER_REASONS, Histogram, Metrics, MetricsPage
+from quorate.node.monitoring.stall_detector import Stall
+from quorate.services.membership.store import ClusterStore
+from quorate.services.zookeeper.store.store import Store
 from tests.node.status_documents import FORMING, group, member, status
 from tests.support.paths import DOCS
 
@@ -214,7 +214,9 @@ def test_names_follow_the_conventions() -> None:
 # --- costs ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("module", ["quorate", "quorate.cli.main", "quorate.cli.status", "quorate.node.metrics"])
+@pytest.mark.parametrize(
+    "module", ["quorate", "quorate.cli.main", "quorate.cli.ops.status", "quorate.node.monitoring.metrics"]
+)
 def test_importing_does_not_import_the_library(module: str) -> None:
     check = f"import sys, {module}; sys.exit('prometheus_client' in sys.modules)"
     subprocess.run([sys.executable, "-c", check], check=True, env=dict(os.environ))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.node import outbox
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.node.replication import outbox
 from tests.node.whole_nodes import WholeNodes, endpoint_of
 
 LATE_S = 0.05

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.services.cluster.commands import Add
-from quorate.simulation.cluster import CLIENT_PORT, host_of
+from quorate.services.membership.commands import Add
+from quorate.simulation.harness.cluster import CLIENT_PORT, host_of
 from tests.node.test_failover import client_of
 from tests.node.whole_nodes import WholeNodes
 

@@ -14,20 +14,20 @@ from random import Random
 
 import pytest
 
-from quorate.consensus.base_replica import BaseReplica
-from quorate.consensus.records import SaveState
-from quorate.formats import NEWEST
-from quorate.node import process
-from quorate.node.addresses import Address
-from quorate.node.config import SERVICE_GROUPS, ListenConfig, NodeConfig, StorageConfig, TlsConfig
-from quorate.node.process import EXIT_DAMAGED_DATA, EXIT_FAILED, EXIT_OK, EXIT_WRONG_CONFIGURATION
-from quorate.node.roster import ALONE_MS
-from quorate.node.tls_files import open_tls
-from quorate.simulation.disk import SimulatedDisk
-from quorate.simulation.scheduler import Simulation
-from quorate.storage.disk import DiskFull
-from quorate.storage.identity import Identity
-from quorate.storage.log import Log
+from quorate.consensus.api.records import SaveState
+from quorate.consensus.common.base_replica import BaseReplica
+from quorate.node import main
+from quorate.node.config.address import Address
+from quorate.node.config.config import SERVICE_GROUPS, ListenConfig, NodeConfig, StorageConfig, TlsConfig
+from quorate.node.main import EXIT_DAMAGED_DATA, EXIT_FAILED, EXIT_OK, EXIT_WRONG_CONFIGURATION
+from quorate.node.membership.peer_admission import ALONE_MS
+from quorate.node.security.tls_reloader import open_tls
+from quorate.runtime.format_version import NEWEST
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.storage.datadir.metadata import Identity
+from quorate.storage.disk.api import DiskFull
+from quorate.storage.wal.log import Log
 
 HOST = "10.0.0.1"
 SEGMENT_BYTES = 1 << 16
@@ -59,7 +59,7 @@ def run(
 
     async def scenario() -> int:
         stopping = asyncio.Event()
-        running = asyncio.get_running_loop().create_task(process.run_on(config, disk, stopping))
+        running = asyncio.get_running_loop().create_task(main.run_on(config, disk, stopping))
         # A lone first member forms its cluster a moment after it has started; then it elects itself, which it writes.
         await asyncio.sleep(ALONE_MS / 1000 + 0.1)
         meanwhile()
@@ -323,7 +323,7 @@ def test_a_tls_key_that_is_encrypted_is_named_and_nobody_is_asked(
     subprocess.run(["openssl", "req", "-x509", *options], cwd=tmp_path, check=True, capture_output=True, timeout=30)
     tls = TlsConfig(tmp_path / "cert", tmp_path / "key")
     config = NodeConfig("paris", 0, Path("unused"), {}, ListenConfig(Address(HOST, 1)), services=("etcd",), tls=tls)
-    code = asyncio.run(process.run_on(config, SimulatedDisk(), asyncio.Event()))
+    code = asyncio.run(main.run_on(config, SimulatedDisk(), asyncio.Event()))
     assert code == EXIT_WRONG_CONFIGURATION
     (record,) = caplog.records
     assert f"cannot start: tls.key: {tmp_path / 'key'} is encrypted" in record.getMessage()

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from quorate.consensus.replica import Effects, Event, Leadership, Message, Propose, Refusal, Role
-from quorate.formats import NEWEST
-from quorate.net.connection import Direction
-from quorate.node.proposals import (
+from quorate.consensus.api.replica import Effects, Event, Leadership, Message, Propose, Refusal, Role
+from quorate.net.peer.connection import Direction
+from quorate.node.replication.messages import Batch, Forward, ForwardRefused, Payload, PayloadCodec
+from quorate.node.replication.proposals import (
     GATHERING_COMMANDS,
     GATHERING_MS,
     LARGE_BYTES,
@@ -19,8 +19,8 @@ from quorate.node.proposals import (
     Proposals,
     WaiterEvents,
 )
-from quorate.node.wire import Batch, Forward, ForwardRefused, Payload, PayloadCodec
-from quorate.services.interface import Refused, Waiter
+from quorate.runtime.format_version import NEWEST
+from quorate.services.api import Refused, Waiter
 
 NODE, PEER, BOOT = 0, 1, 77
 LEADS = Leadership(Role.LEADER, NODE, 5, ready=True)

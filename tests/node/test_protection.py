@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from quorate.node.config import ConfigError, NodeConfig, make_config, refuse_exposed, render_config
-from quorate.node.protection import AdminConfig, TlsConfig
+from quorate.node.config.config import ConfigError, NodeConfig, make_config, refuse_exposed, render_config
+from quorate.node.config.security import AdminConfig, TlsConfig
 
 TLS = {"cert": "a.pem", "key": "a.key"}
 MUTUAL = {**TLS, "ca": "ca.pem"}

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.node.config import DEFAULT_SERVICES
-from quorate.node.protocols import (
+from quorate.consensus.registry import PROTOCOLS
+from quorate.node.config.config import DEFAULT_SERVICES
+from quorate.node.config.protocols import (
     CLUSTER_SERVICE,
     PROTOCOL_NAMES,
     check_quorums,

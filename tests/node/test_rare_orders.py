@@ -7,14 +7,14 @@ from random import Random
 
 import pytest
 
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.client.zookeeper_errors import ServerError
-from quorate.consensus.raft.core import Core
-from quorate.node.config import LimitsConfig
-from quorate.node.snapshotting import Snapshotter
-from quorate.services.zookeeper.door import ZooKeeperDoor
-from quorate.storage.log import Log
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.client.zookeeper.errors import ServerError
+from quorate.consensus.raft.state import Core
+from quorate.node.config.config import LimitsConfig
+from quorate.node.replication.snapshotter import Snapshotter
+from quorate.services.zookeeper.frontend import ZooKeeperDoor
 from quorate.storage.snapshots import Receiver, SnapshotWriter
+from quorate.storage.wal.log import Log
 from tests.marks import thorough
 from tests.node.whole_nodes import PROTOCOL, WholeNodes, endpoint_of
 

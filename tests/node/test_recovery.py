@@ -9,24 +9,32 @@ from typing import Any
 
 import pytest
 
-from quorate.consensus.membership import NO_CONFIGURATION, Configuration, is_configuration
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.consensus.records import Entry, SaveEntry, SaveState, TruncateFrom
-from quorate.consensus.replica import Persisted, Replica, ReplicaConfig, Role, Tick
-from quorate.formats import UnknownFormat
-from quorate.node.decoding import load_snapshot
-from quorate.node.process import create_store
-from quorate.node.protocols import protocols_in
-from quorate.node.recovery import CannotRecover, NewNode, Recovery, examine, examine_backup, recover, restore_backup
-from quorate.node.wire import PayloadCodec
-from quorate.services.cluster.store import ClusterStore
-from quorate.services.zookeeper.store import Store
+from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration, is_configuration
+from quorate.consensus.api.records import Entry, SaveEntry, SaveState, TruncateFrom
+from quorate.consensus.api.replica import Persisted, Replica, ReplicaConfig, Role, Tick
+from quorate.consensus.registry import PROTOCOLS
+from quorate.node.config.protocols import protocols_in
+from quorate.node.disaster_recovery import (
+    CannotRecover,
+    NewNode,
+    Recovery,
+    examine,
+    examine_backup,
+    recover,
+    restore_backup,
+)
+from quorate.node.main import create_store
+from quorate.node.replication.decode_check import load_snapshot
+from quorate.node.replication.messages import PayloadCodec
+from quorate.runtime.format_version import UnknownFormat
+from quorate.services.membership.store import ClusterStore
+from quorate.services.zookeeper.store.store import Store
 from quorate.storage.backup import FolderNotEmpty
-from quorate.storage.identity import Identity
-from quorate.storage.log import Log
-from quorate.storage.log_errors import CorruptLog
-from quorate.storage.real_disk import RealDisk
+from quorate.storage.datadir.metadata import Identity
+from quorate.storage.disk.posix import RealDisk
 from quorate.storage.snapshots import Snapshots
+from quorate.storage.wal.errors import CorruptLog
+from quorate.storage.wal.log import Log
 from tests.node.survivors import ADD, CLUSTER_ID, INCARNATIONS, SERVICE_LOG, backup, leave, open_session
 
 NEW = NewNode("e" * 32, "f" * 32, revision_bump=0)

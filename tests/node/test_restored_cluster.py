@@ -7,17 +7,17 @@ from typing import TypeVar
 import msgspec
 import pytest
 
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.formats import NEWEST
-from quorate.node.process import create_store
-from quorate.node.recovery import NewNode, examine, recover
-from quorate.services.cluster.commands import Add, Promote
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.store import Compacted
-from quorate.services.etcd.store import Store as EtcdStore
-from quorate.services.interface import RestorableStore
-from quorate.services.objects.commands import EnableOutbound
-from quorate.services.objects.store import Store as ObjectsStore
+from quorate.consensus.registry import PROTOCOLS
+from quorate.node.disaster_recovery import NewNode, examine, recover
+from quorate.node.main import create_store
+from quorate.runtime.format_version import NEWEST
+from quorate.services.api import RestorableStore
+from quorate.services.etcd.store.store import Compacted
+from quorate.services.etcd.store.store import Store as EtcdStore
+from quorate.services.membership.commands import Add, Promote
+from quorate.services.objects.store.commands import EnableOutbound
+from quorate.services.objects.store.store import Store as ObjectsStore
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.formats.services import NOW_MS, SERVICES
 from tests.node.test_failover import client_of
 from tests.node.whole_nodes import WholeNodes

@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.node.protocols import CLUSTER_GROUP
-from quorate.services.cluster.commands import Remove
-from quorate.simulation.cluster import SERVICE_GROUP
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.services.membership.commands import Remove
+from quorate.simulation.harness.cluster import SERVICE_GROUP
 from tests.marks import thorough
 from tests.node.whole_nodes import WholeNodes, endpoint_of
 

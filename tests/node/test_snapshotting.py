@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.client.zookeeper import ZooKeeperClient
+from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.net.http1.messages import Answer, Stream
 from quorate.node.node import Node
-from quorate.storage.disk import DiskFull
+from quorate.storage.disk.api import DiskFull
 from quorate.storage.snapshots import CorruptSnapshot, SnapshotWriter
 from tests.node.whole_nodes import WholeNodes, endpoint_of
 

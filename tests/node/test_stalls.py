@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 
-from quorate.node.loop_watch import LoopWatch
-from quorate.node.metrics import Metrics
-from quorate.node.stalls import (
+from quorate.node.monitoring.loop_lag import LoopWatch
+from quorate.node.monitoring.metrics import Metrics
+from quorate.node.monitoring.stall_detector import (
     AFTER_ELECTION_MS,
     AFTER_HAND_OVER_MS,
     MAX_AFTER_HAND_OVER_MS,

@@ -8,12 +8,12 @@ from random import Random
 
 import pytest
 
-from quorate.client.zookeeper import ZooKeeperClient
+from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.consensus import paxos, raft, zab
+from quorate.consensus.api.replica import Leadership, Role
 from quorate.consensus.paxos.ballots import round_of
-from quorate.consensus.replica import Leadership, Role
-from quorate.node.protocols import CLUSTER_GROUP, protocols_of
-from quorate.simulation.cluster import SERVICE_GROUP
+from quorate.node.config.protocols import CLUSTER_GROUP, protocols_of
+from quorate.simulation.harness.cluster import SERVICE_GROUP
 from tests.node.whole_nodes import PROTOCOL, WholeNodes, endpoint_of
 
 ELECTION_TIMEOUT_S = 0.3

@@ -9,13 +9,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from quorate.net.connection import HANDSHAKE_FRAME_BYTES, SILENCE_LIMIT_S, read_frame
-from quorate.net.frames import FrameEncoder
-from quorate.net.handshake import greet
-from quorate.net.handshake_messages import Purpose, RefusalCode, Unwelcome, Welcome
-from quorate.net.listener import STRANGERS_FRAME_BYTES
-from quorate.node.wire import Batch, Forward
-from quorate.simulation.cluster import PEER_PORT, SERVICE_GROUP, host_of
+from quorate.net.framing import FrameEncoder
+from quorate.net.peer.connection import HANDSHAKE_FRAME_BYTES, SILENCE_LIMIT_S, read_frame
+from quorate.net.peer.handshake import greet
+from quorate.net.peer.handshake_messages import Purpose, RefusalCode, Unwelcome, Welcome
+from quorate.net.peer.listener import STRANGERS_FRAME_BYTES
+from quorate.node.replication.messages import Batch, Forward
+from quorate.simulation.harness.cluster import PEER_PORT, SERVICE_GROUP, host_of
 from tests.node.whole_nodes import WholeNodes
 
 STRANGER, FOLDER = 9, "f" * 32

@@ -10,9 +10,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from quorate.certificates import Authority
-from quorate.node.protection import TlsConfig
-from quorate.node.tls_files import TlsFiles, Visitors
+from quorate.node.config.security import TlsConfig
+from quorate.node.security.tls_reloader import TlsFiles, Visitors
+from quorate.security.ca import Authority
 
 DAY_S = 86_400
 

@@ -11,18 +11,18 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from quorate.consensus.membership import PREFIX
-from quorate.consensus.records import CompactedThrough, Entry, Record, SaveEntry, SaveState
-from quorate.formats import NEWEST
-from quorate.node.config import SERVICE_GROUPS, load_config
-from quorate.node.process import EXIT_WRONG_CONFIGURATION, run_on
-from quorate.node.snapshot_header import GroupSlice
-from quorate.storage.disk import Disk
-from quorate.storage.identity import FILE_NAME, Identity
-from quorate.storage.log import Log
-from quorate.storage.moves import replace_file, with_checksum
-from quorate.storage.real_disk import RealDisk
+from quorate.consensus.api.membership import PREFIX
+from quorate.consensus.api.records import CompactedThrough, Entry, Record, SaveEntry, SaveState
+from quorate.node.config.config import SERVICE_GROUPS, load_config
+from quorate.node.main import EXIT_WRONG_CONFIGURATION, run_on
+from quorate.node.replication.snapshot_header import GroupSlice
+from quorate.runtime.format_version import NEWEST
+from quorate.storage.datadir.atomic_rename import replace_file, with_checksum
+from quorate.storage.datadir.metadata import FILE_NAME, Identity
+from quorate.storage.disk.api import Disk
+from quorate.storage.disk.posix import RealDisk
 from quorate.storage.snapshots import Snapshots
+from quorate.storage.wal.log import Log
 from tests.formats.services import SERVICES
 from tests.node.survivors import CLUSTER_ID, INCARNATIONS, payload
 from tests.node.test_recovery import files
@@ -100,8 +100,8 @@ CASES: dict[str, Writer] = {
     "etcd auth command": entry("etcd", payload(b"u?")),
     "snapshot header": snapshot("etcd", b"\x90"),
     "snapshot frame": with_constant("snapshots._SLICE", snapshot("etcd", HEADER)),
-    "WAL record": with_constant("log_blocks._ENTRY", entry("etcd", b"")),
-    "WAL block": with_constant("log.RECORDS_BLOCK", entry("etcd", b"")),
+    "WAL record": with_constant("wal.format._ENTRY", entry("etcd", b"")),
+    "WAL block": with_constant("wal.log.RECORDS_BLOCK", entry("etcd", b"")),
     "log entry": entry("etcd", b"\x90"),
     "configuration": entry("zookeeper", PREFIX + b"\x90"),
     "hard state": partial(append, "etcd", SaveState(b"\x01" + bytes(30))),

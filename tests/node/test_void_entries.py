@@ -7,20 +7,20 @@ from collections.abc import Mapping
 from dataclasses import replace
 from types import MappingProxyType
 
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.client.zookeeper_errors import ConnectionLoss, ZooKeeperError
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.client.zookeeper.errors import ConnectionLoss, ZooKeeperError
+from quorate.consensus.api.records import Entry, Recovered, SaveEntry, SaveState
+from quorate.consensus.api.replica import ConsensusProtocol, Effects, Event, Receive, Replica, ReplicaConfig
 from quorate.consensus.paxos.ballots import ballot_of
 from quorate.consensus.paxos.hard_state import decode_hard_state, encode_hard_state
 from quorate.consensus.paxos.messages import Accept
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.consensus.records import Entry, Recovered, SaveEntry, SaveState
-from quorate.consensus.replica import ConsensusProtocol, Effects, Event, Receive, Replica, ReplicaConfig
-from quorate.node.wire import Batch, Payload, PayloadCodec
-from quorate.random_source import RandomSource
-from quorate.services.cluster.commands import Add, Promote
-from quorate.services.zookeeper.commands import create_session
-from quorate.simulation.cluster import SERVICE_GROUP
-from quorate.storage.log import Log
+from quorate.consensus.registry import PROTOCOLS
+from quorate.node.replication.messages import Batch, Payload, PayloadCodec
+from quorate.runtime.random_source import RandomSource
+from quorate.services.membership.commands import Add, Promote
+from quorate.services.zookeeper.store.commands import create_session
+from quorate.simulation.harness.cluster import SERVICE_GROUP
+from quorate.storage.wal.log import Log
 from tests.node.whole_nodes import WholeNodes, endpoint_of
 
 PAXOS = PROTOCOLS["paxos"]

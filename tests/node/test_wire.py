@@ -9,16 +9,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate import formats
-from quorate.consensus.membership import Configuration
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.records import Entry, Recovered
+from quorate.consensus.api.replica import Message, Receive, ReplicaConfig
 from quorate.consensus.paxos import messages as paxos
-from quorate.consensus.protocols import PROTOCOLS
 from quorate.consensus.raft import messages as raft
-from quorate.consensus.records import Entry, Recovered
-from quorate.consensus.replica import Message, Receive, ReplicaConfig
+from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
-from quorate.net.frames import FrameError
-from quorate.node.wire import (
+from quorate.net.framing import FrameError
+from quorate.node.replication.messages import (
     MAX_CHECKED,
     Batch,
     Checksum,
@@ -34,7 +33,8 @@ from quorate.node.wire import (
     Positions,
     Question,
 )
-from quorate.simulation.cluster import SERVICE_GROUP
+from quorate.runtime import format_version
+from quorate.simulation.harness.cluster import SERVICE_GROUP
 from tests.node.whole_nodes import WholeNodes
 
 GROUPS = {0: PROTOCOLS["raft"], 1: PROTOCOLS["zab"], 2: PROTOCOLS["paxos"]}
@@ -175,7 +175,7 @@ def test_an_entry_that_was_read_on_arrival_is_not_read_again() -> None:
 
 numbers = st.integers(-(2**63), 2**64 - 1) | st.integers(-2, 5)
 commands = st.binary(max_size=60) | st.builds(lambda size, rest: bytes(size) + rest, st.integers(0, 40), st.binary())
-questions = st.builds(Question, numbers, commands, st.sampled_from([formats.NEWEST, 99]))
+questions = st.builds(Question, numbers, commands, st.sampled_from([format_version.NEWEST, 99]))
 said = (
     st.builds(Note, commands)
     | st.builds(Hold, numbers)

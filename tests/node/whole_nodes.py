@@ -9,18 +9,18 @@ from collections.abc import Awaitable, Callable, Coroutine
 from random import Random
 from typing import Any, TypeVar
 
-from quorate.node.config import LimitsConfig
+from quorate.node.config.config import LimitsConfig
+from quorate.node.config.protocols import CLUSTER_GROUP, protocol_text, protocols_of
+from quorate.node.membership.peer_admission import RemovedFromCluster
 from quorate.node.node import Node
-from quorate.node.protocols import CLUSTER_GROUP, protocol_text, protocols_of
-from quorate.node.roster import RemovedFromCluster
-from quorate.services.cluster.commands import Add, Promote, Remove
-from quorate.services.cluster.door import ChangeRefused, OutcomeUnknown
-from quorate.services.cluster.plan import judge
-from quorate.services.interface import Service
+from quorate.services.api import Service
+from quorate.services.membership.commands import Add, Promote, Remove
+from quorate.services.membership.frontend import ChangeRefused, OutcomeUnknown
+from quorate.services.membership.safety_check import judge
 from quorate.services.zookeeper.service import ZOOKEEPER
-from quorate.services.zookeeper.store import Store
-from quorate.simulation.cluster import CLIENT_PORT, ClusterSettings, SimulatedCluster, client_host, host_of
-from quorate.simulation.scheduler import Simulation
+from quorate.services.zookeeper.store.store import Store
+from quorate.simulation.harness.cluster import CLIENT_PORT, ClusterSettings, SimulatedCluster, client_host, host_of
+from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
 PROTOCOL = os.environ.get("QUORATE_PROTOCOL") or protocol_text(protocols_of(None, [ZOOKEEPER.name]))

@@ -18,10 +18,10 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.encoding.forms import Unfit
-from quorate.objects.base import OWNER, name_in_urls
-from quorate.objects.code import Code
-from quorate.objects.kinds import MAX_STATE_BYTES, Misfit, TooLarge, kind_of
+from quorate.objects.model.base import OWNER, name_in_urls
+from quorate.objects.model.loader import Code
+from quorate.objects.model.reflection import MAX_STATE_BYTES, Misfit, TooLarge, kind_of
+from quorate.serialization.type_codecs import Unfit
 
 
 class Basket(quorate.Object):

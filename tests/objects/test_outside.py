@@ -6,8 +6,8 @@ import asyncio
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
-from quorate.objects.messages import Send
-from quorate.objects.outside import real_world
+from quorate.objects.protocol.messages import Send
+from quorate.objects.worker.environment import real_world
 
 
 def test_outbound_request_keeps_its_key_when_the_receiver_calls_it_too_old() -> None:

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.objects.code import Code
+from quorate.objects.model.loader import Code
 from tests.support.paths import DOCS
 
 PAGE = DOCS / "objects.md"

@@ -17,10 +17,9 @@ from weakref import WeakSet
 import pytest
 
 import quorate
-from quorate.objects.code import CannotLoad, Code, load
-from quorate.objects.inline import InlineWorker
-from quorate.objects.kinds import kind_of
-from quorate.objects.messages import (
+from quorate.objects.model.loader import CannotLoad, Code, load
+from quorate.objects.model.reflection import kind_of
+from quorate.objects.protocol.messages import (
     Call,
     Calls,
     CallsDone,
@@ -37,7 +36,8 @@ from quorate.objects.messages import (
     Stop,
     ToWorker,
 )
-from quorate.objects.runner import World
+from quorate.objects.worker.executor import World
+from quorate.objects.worker.inline import InlineWorker
 from tests.support.paths import ROOT
 
 GO_ON, HAS_RUNG = threading.Event(), threading.Event()

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.objects.kinds import Kind, Misfit, kind_of
+from quorate.objects.model.reflection import Kind, Misfit, kind_of
 
 
 @dataclass

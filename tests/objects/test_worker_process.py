@@ -12,12 +12,22 @@ from typing import Any
 
 import pytest
 
-from quorate.logs import LogConfig
-from quorate.objects.messages import Call, Calls, CallsDone, Catalogue, FromWorker, ObjectName, Problem, Run, RunDone
-from quorate.objects.offer import read_offer
-from quorate.services.objects import worker_process
-from quorate.services.objects.worker_pair import WorkerPair
-from quorate.services.objects.worker_process import WorkerOptions, WorkerProcess
+from quorate.objects.model.schema import read_offer
+from quorate.objects.protocol.messages import (
+    Call,
+    Calls,
+    CallsDone,
+    Catalogue,
+    FromWorker,
+    ObjectName,
+    Problem,
+    Run,
+    RunDone,
+)
+from quorate.runtime.log_config import LogConfig
+from quorate.services.objects.workers import supervisor
+from quorate.services.objects.workers.pool import WorkerPair
+from quorate.services.objects.workers.supervisor import WorkerOptions, WorkerProcess
 
 pytestmark = pytest.mark.processes
 
@@ -190,7 +200,7 @@ def test_a_process_that_cannot_be_started_is_started_later(
             raise BlockingIOError(11, "Resource temporarily unavailable")
         return await start(*command, **options)
 
-    monkeypatch.setattr(worker_process, "FIRST_PAUSE_S", 0.01)
+    monkeypatch.setattr(supervisor, "FIRST_PAUSE_S", 0.01)
     monkeypatch.setattr(asyncio, "create_subprocess_exec", scarcely)
 
     async def scene(beside: Beside) -> None:
@@ -223,7 +233,7 @@ def test_who_killed_the_process_is_guessed_only_the_second_time(tmp_path: Path) 
 def test_nobody_waits_for_a_thread_of_the_file(tmp_path: Path) -> None:
     file = tmp_path / "busy.py"
     file.write_text(CODE + "import threading\nthreading.Thread(target=threading.Event().wait).start()\n")
-    command = [sys.executable, "-P", "-m", "quorate.objects.process", str(file)]
+    command = [sys.executable, "-P", "-m", "quorate.objects.worker.main", str(file)]
     said = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout
     assert "spin" in read_offer(said).transactions
 

@@ -31,7 +31,7 @@ from kazoo.client import KazooClient
 from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.retry import KazooRetry
 
-from quorate.node.config import NodeConfig, make_config, render_config
+from quorate.node.config.config import NodeConfig, make_config, render_config
 
 READY_S = 60.0
 """How long anything that takes well under a second on an idle machine may take on a busy one."""

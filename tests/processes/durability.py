@@ -17,10 +17,10 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.consensus.records import CompactedThrough, SaveEntry, SaveState, TruncateFrom
-from quorate.node.wire import items_decoder
-from quorate.storage.log_blocks import SEGMENT_HEADER_BYTES, Block, LogRecord, decode_block, decode_records
+from quorate.consensus.api.records import CompactedThrough, SaveEntry, SaveState, TruncateFrom
+from quorate.consensus.registry import PROTOCOLS
+from quorate.node.replication.messages import items_decoder
+from quorate.storage.wal.format import SEGMENT_HEADER_BYTES, Block, LogRecord, decode_block, decode_records
 from tests.processes.revealed import Disk, claims
 from tests.processes.syscalls import Call, parse
 

@@ -9,7 +9,7 @@ import socket
 import struct
 from typing import Self
 
-from quorate.node.addresses import Address
+from quorate.node.config.address import Address
 
 CREATE, GET_DATA = 1, 4
 EPHEMERAL = 1

@@ -15,11 +15,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from quorate.consensus.api.replica import Message
 from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.paxos.hard_state import decode_hard_state as paxos_state
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.raft.hard_state import decode_hard_state as raft_state
-from quorate.consensus.replica import Message
 from quorate.consensus.zab import messages as zab
 from quorate.consensus.zab.hard_state import decode_hard_state as zab_state
 

@@ -21,10 +21,10 @@ from typing import Any, BinaryIO
 import pytest
 from click.testing import CliRunner, Result
 
-from quorate.certificates import Authority
 from quorate.cli.main import main
-from quorate.net.principal import OBSERVER_DENIED
-from quorate.node.config import load_config, make_config, protections
+from quorate.node.config.config import load_config, make_config, protections
+from quorate.security.ca import Authority
+from quorate.security.principal import OBSERVER_DENIED
 from quorate.services.etcd.gateway.routes import make_routes
 from quorate.statemachine.embedded import loopback_ports
 from tests.processes.cluster import READY_S, eventually

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 from kazoo.exceptions import ConnectionLoss, SystemZookeeperError
 
-from quorate.storage.log_blocks import BLOCK_HEADER_BYTES, Block
-from quorate.storage.log_segments import walk
+from quorate.storage.wal.format import BLOCK_HEADER_BYTES, Block
+from quorate.storage.wal.segments import walk
 from tests.processes.cluster import SMALL_STORAGE, Cluster, Node, eventually, pause
 from tests.support.fixtures.process_cluster import MakeCluster
 

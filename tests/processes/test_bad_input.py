@@ -14,11 +14,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from quorate.formats import NEWEST, OLDEST
-from quorate.net.frames import FrameEncoder
-from quorate.net.handshake import WIRE_VERSION
-from quorate.net.handshake_messages import Hello, Purpose, Unwelcome
-from quorate.node.addresses import Address
+from quorate.net.framing import FrameEncoder
+from quorate.net.peer.handshake import WIRE_VERSION
+from quorate.net.peer.handshake_messages import Hello, Purpose, Unwelcome
+from quorate.node.config.address import Address
+from quorate.runtime.format_version import NEWEST, OLDEST
 from tests.processes.cluster import READY_S, Cluster, Node, eventually, pause, running
 from tests.processes.raw_client import (
     RawClient,

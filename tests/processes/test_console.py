@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.processes
 CHROMIUM = shutil.which("chromium")
 playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
-WORDS = ROOT / "src" / "quorate" / "pages" / "console"
+WORDS = ROOT / "src" / "quorate" / "web" / "console"
 NASTY = "<img src=x onerror=alert(1)>"
 
 

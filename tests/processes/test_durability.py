@@ -18,16 +18,16 @@ from typing import Any
 
 import pytest
 
+from quorate.consensus.api.records import Entry, Record, SaveEntry, SaveState
+from quorate.consensus.api.replica import Message
 from quorate.consensus.paxos import hard_state as paxos_state
 from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.raft.hard_state import encode_hard_state
 from quorate.consensus.raft.messages import Appended, RequestVote, Vote
-from quorate.consensus.records import Entry, Record, SaveEntry, SaveState
-from quorate.consensus.replica import Message
 from quorate.consensus.zab import hard_state as zab_state
 from quorate.consensus.zab import messages as zab
-from quorate.net.frames import FrameEncoder
-from quorate.storage.log_blocks import RECORDS_BLOCK, SEGMENT_HEADER_BYTES, BlockBuilder
+from quorate.net.framing import FrameEncoder
+from quorate.storage.wal.format import RECORDS_BLOCK, SEGMENT_HEADER_BYTES, BlockBuilder
 from tests.marks import thorough
 from tests.processes.cluster import SMALL_STORAGE, Cluster
 from tests.processes.durability import Verdict, Writes, judge

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from quorate.node.addresses import parse_address, wildcard_mismatch
-from quorate.node.config import make_config
+from quorate.node.config.address import parse_address, wildcard_mismatch
+from quorate.node.config.config import make_config
 from tests.processes.cluster import Cluster, Node, PortReservation, eventually
 from tests.services.etcd.json_client import answer
 

@@ -17,9 +17,9 @@ from typing import Any
 
 import pytest
 
-from quorate.net.frames import FrameEncoder
-from quorate.net.handshake import WIRE_VERSION
-from quorate.net.handshake_messages import Portrait, RefusalCode, Unwelcome
+from quorate.net.framing import FrameEncoder
+from quorate.net.peer.handshake import WIRE_VERSION
+from quorate.net.peer.handshake_messages import Portrait, RefusalCode, Unwelcome
 from tests.processes.cluster import READY_S, SMALL_STORAGE, Cluster, Node, eventually, fail, pause, succeed
 from tests.processes.writer import Writer, check_nothing_is_lost, wait_for_writes, written
 from tests.support.fixtures.process_cluster import MakeCluster

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from quorate.certificates import Authority
-from quorate.net.frames import FrameEncoder
-from quorate.net.handshake import LocalIdentity, greet
-from quorate.net.handshake_messages import ANY_NODE, Purpose
-from quorate.node.config import TlsConfig, render_config
+from quorate.net.framing import FrameEncoder
+from quorate.net.peer.handshake import LocalIdentity, greet
+from quorate.net.peer.handshake_messages import ANY_NODE, Purpose
+from quorate.node.config.config import TlsConfig, render_config
+from quorate.security.ca import Authority
 from tests.processes.cluster import Cluster, Node, eventually, running
 from tests.processes.test_rolling_restart import Increments, restart, wait_for_increments
 from tests.support.fixtures.process_cluster import MakeCluster

@@ -17,8 +17,8 @@ import pytest
 from kazoo.exceptions import ConnectionLoss
 
 import quorate
-from quorate.formats import NEWEST
-from quorate.node.process import EXIT_WRONG_CONFIGURATION
+from quorate.node.main import EXIT_WRONG_CONFIGURATION
+from quorate.runtime.format_version import NEWEST
 from tests.processes.cluster import SMALL_STORAGE, Cluster, Node, eventually, running
 from tests.support.fixtures.process_cluster import MakeCluster
 
@@ -26,15 +26,15 @@ pytestmark = pytest.mark.processes
 
 NEXT = NEWEST + 1
 CHANGES = {
-    "formats.py": {f"NEWEST: Final = {NEWEST}": f"NEWEST: Final = {NEXT}"},
-    "services/zookeeper/store.py": {
+    "runtime/format_version.py": {f"NEWEST: Final = {NEWEST}": f"NEWEST: Final = {NEXT}"},
+    "services/zookeeper/store/store.py": {
         # From the next format on, the store's time goes in whole seconds: clients see it in each znode's Stat.
         "self.time_ms = time_ms\n": (
             f"self.time_ms = time_ms if self.common_format < {NEXT} else time_ms // 1000 * 1000\n"
         ),
         "self.zxid, self.time_ms)\n": f"self.zxid, self.time_ms, 2 if self.common_format < {NEXT} else 3)\n",
     },
-    "services/zookeeper/snapshot.py": {
+    "services/zookeeper/store/snapshot.py": {
         "zxid: int, time_ms: int) -> None:": "zxid: int, time_ms: int, version: int) -> None:",
         "Head(FORMAT_VERSION, ": "Head(version, ",
         "READABLE_VERSIONS: Final = (1, 2)": "READABLE_VERSIONS: Final = (1, 2, 3)",

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from quorate.node.config import make_config
+from quorate.node.config.config import make_config
 from tests.processes.cluster import READY_S, Cluster, Node, eventually, fail, quorate, succeed
 from tests.processes.up_command import UpCommand
 from tests.support.fixtures.process_cluster import MakeCluster

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from quorate.formats import NEWEST
-from quorate.services.interface import Freshness, Reading
+from quorate.runtime.format_version import NEWEST
+from quorate.services.api import Freshness, Reading
 
 
 class NoFreshReads:

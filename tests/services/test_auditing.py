@@ -11,19 +11,19 @@ from typing import Any, cast
 
 import pytest
 
-from quorate.client.zookeeper import ZooKeeperClient, ZooKeeperTransaction
-from quorate.client.zookeeper_errors import NoNode, ZooKeeperError
+from quorate.client.zookeeper.client import ZooKeeperClient, ZooKeeperTransaction
+from quorate.client.zookeeper.errors import NoNode, ZooKeeperError
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.messages import Request, text_answer
-from quorate.net.principal import Principal, Proof
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.auth.gate import ONLY_OPERATORS
-from quorate.services.etcd.errors import EtcdError
-from quorate.services.etcd.options import EtcdOptions
-from quorate.services.interface import DoorConfig
-from quorate.services.objects.auditing import audited
+from quorate.security.principal import Principal, Proof
+from quorate.services.api import DoorConfig
+from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.rpc.auth_interceptor import ONLY_OPERATORS
+from quorate.services.objects.audit import audited
 from quorate.services.objects.http import HttpFront
-from quorate.services.zookeeper.auditing import Tap
+from quorate.services.zookeeper.audit import Tap
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
 from tests.garbage import alive, without_collector
 from tests.net.grpc.bad_clients import until
 from tests.services.etcd.door_cluster import serving
@@ -34,7 +34,7 @@ Note = tuple[str, object, str]
 
 
 class Notes:
-    """`quorate.services.interface.Audit`."""
+    """`quorate.services.api.Audit`."""
 
     def __init__(self, reads: bool, writes: bool) -> None:
         self.reads = reads

@@ -7,12 +7,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from quorate.services.cluster.commands import Add, Member, Recover
-from quorate.services.cluster.store import ClusterStore
-from quorate.services.etcd.store import Store as EtcdStore
-from quorate.services.objects.commands import Commit, answer_key
-from quorate.services.objects.store import Store as ObjectsStore
-from quorate.services.zookeeper.store import Store as ZooKeeperStore
+from quorate.services.etcd.store.store import Store as EtcdStore
+from quorate.services.membership.commands import Add, Member, Recover
+from quorate.services.membership.store import ClusterStore
+from quorate.services.objects.store.commands import Commit, answer_key
+from quorate.services.objects.store.store import Store as ObjectsStore
+from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
 from tests.services.etcd.store_helpers import put
 from tests.services.zookeeper.store_helpers import Writer
 

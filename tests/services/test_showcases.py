@@ -11,7 +11,7 @@ import pytest
 from kazoo.client import KazooClient
 
 import quorate
-from quorate.services.showcase import PAGE, Line, Showcase
+from quorate.services.common.browse import PAGE, Line, Showcase
 from tests.processes.cluster import eventually
 
 T = TypeVar("T")

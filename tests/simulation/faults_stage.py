@@ -6,19 +6,19 @@ import asyncio
 from collections.abc import Callable, Mapping
 from random import Random
 
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.client.zookeeper_errors import ZooKeeperError
-from quorate.consensus.replica import ConsensusProtocol
-from quorate.node.protocols import CLUSTER_GROUP
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.client.zookeeper.errors import ZooKeeperError
+from quorate.consensus.api.replica import ConsensusProtocol
+from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.services.zookeeper.service import ZOOKEEPER
-from quorate.simulation.cluster import SERVICE_GROUP, ClusterSettings, SimulatedCluster, client_host, host_of
 from quorate.simulation.faults import FAULTS
-from quorate.simulation.mailbox import MailboxFaults
-from quorate.simulation.observation import Observer
-from quorate.simulation.plan import Injection
-from quorate.simulation.scheduler import Simulation
-from quorate.simulation.violation import Violation
-from quorate.simulation.world import World
+from quorate.simulation.harness.cluster import SERVICE_GROUP, ClusterSettings, SimulatedCluster, client_host, host_of
+from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.invariants.observer import Observer
+from quorate.simulation.runtime.message_faults import MailboxFaults
+from quorate.simulation.runtime.plan import Injection
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.violation import Violation
 
 
 class Stage:

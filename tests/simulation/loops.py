@@ -10,8 +10,8 @@ from typing import Any, TypeAlias, TypeVar
 import pytest
 import uvloop
 
-from quorate.simulation.loop import SimulatedLoop
-from quorate.simulation.scheduler import Simulation
+from quorate.simulation.runtime.loop import SimulatedLoop
+from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
 BuildLoop: TypeAlias = Callable[[], asyncio.AbstractEventLoop]

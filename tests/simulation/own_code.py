@@ -11,9 +11,9 @@ from typing import Any, NoReturn
 
 from examples.simulate_counter import Counter
 
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.client.zookeeper_errors import NodeExists, ZooKeeperError
-from quorate.simulation.own import ClientWorld, OutcomeUnknown, Refused, Simulate, StateMachineClient
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.client.zookeeper.errors import NodeExists, ZooKeeperError
+from quorate.simulation.user import ClientWorld, OutcomeUnknown, Refused, Simulate, StateMachineClient
 
 
 class Failed(Exception):

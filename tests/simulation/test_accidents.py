@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from quorate.simulation.faults import FAULTS, Setting
-from quorate.simulation.faults.accidents import ACCIDENTS
-from quorate.simulation.plan import Injection, Plan
-from quorate.simulation.run import ACCIDENTAL_COVERAGE, TAILS, run
+from quorate.simulation.faults.scenarios.rare_paths import ACCIDENTS
+from quorate.simulation.runner.run import ACCIDENTAL_COVERAGE, TAILS, run
+from quorate.simulation.runtime.plan import Injection, Plan
 from tests.marks import thorough
 
 BEGIN_S = 2.0

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.availability import Graph
-from quorate.consensus.protocols import PROTOCOLS
+from quorate.consensus.registry import PROTOCOLS
 from quorate.services.zookeeper.service import ZOOKEEPER
-from quorate.simulation.availability import State, decides, draw_states
-from quorate.simulation.undisturbed import undisturbed
+from quorate.simulation.runner.availability import State, decides, draw_states
+from quorate.simulation.runtime.gc_control import undisturbed
+from quorate.textbook.availability import Graph
 
 NODE_1_HEARS_ALL = State(5, frozenset({0, 1, 4}), frozenset({(0, 4)}))
 """Whoever elects by the greatest id must find out that node 4 reaches nobody but node 1."""

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from quorate.simulation.campaign import Runner, Summary, Totals, campaign, time_limit_s
-from quorate.simulation.plan import Plan
-from quorate.simulation.workers import HANG
+from quorate.simulation.runner.campaign import Runner, Summary, Totals, campaign, time_limit_s
+from quorate.simulation.runner.process_pool import HANG
+from quorate.simulation.runtime.plan import Plan
 from tests.simulation.fake_runs import (
     run_badly_with_13_and_15,
     run_by_process,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.consensus.membership import Configuration
-from quorate.simulation.configuration_history import ChangeCounts, ConfigurationHistory
-from quorate.simulation.violation import Violation
+from quorate.consensus.api.membership import Configuration
+from quorate.simulation.invariants.membership import ChangeCounts, ConfigurationHistory
+from quorate.simulation.runtime.violation import Violation
 
 FIRST = Configuration.make(1, {0: "a", 1: "b", 2: "c"})
 WITH_LEARNER = Configuration.make(1, FIRST.voters, {3: "d"})

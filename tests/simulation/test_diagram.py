@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.clocks import Order
-from quorate.simulation.diagram import cells, cut, lay_out, printable
-from quorate.simulation.diagram_html import MARK_PX, Report, render_html
-from quorate.simulation.diagram_text import ASCII, render_text
-from quorate.simulation.trace import Trace, TraceEvent, relevant
+from quorate.simulation.tracing.diagram import cells, cut, lay_out, printable
+from quorate.simulation.tracing.diagram_html import MARK_PX, Report, render_html
+from quorate.simulation.tracing.diagram_text import ASCII, render_text
+from quorate.simulation.tracing.trace import Trace, TraceEvent, relevant
+from quorate.textbook.logical_clocks import Order
 from tests.simulation.random_traces import runs
 
 FOLDER = Path(__file__).parent / "golden"

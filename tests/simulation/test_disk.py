@@ -1,4 +1,4 @@
-"""The simulated disk keeps what a disk promises, `quorate.storage.disk`, and of everything else any part."""
+"""The simulated disk keeps what a disk promises, `quorate.storage.disk.api`, and of everything else any part."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.simulation.disk import GROW_S, SECTOR_BYTES, SYNC_S, WRITE_S, SimulatedDisk
-from quorate.simulation.machine import MachineLost
-from quorate.simulation.scheduler import Simulation
-from quorate.storage.disk import DiskFull
+from quorate.simulation.runtime.disk import GROW_S, SECTOR_BYTES, SYNC_S, WRITE_S, SimulatedDisk
+from quorate.simulation.runtime.machine import MachineLost
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.storage.disk.api import DiskFull
 from tests.storage.crashes import crashed, killed
 
 HOST = "10.0.0.1"

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 
 import pytest
 
-from quorate.services.etcd import commands
-from quorate.services.etcd.etcd_pb2 import CompactionRequest, PutRequest, RangeRequest
-from quorate.services.etcd.results import Result
-from quorate.services.etcd.store import Store
-from quorate.services.interface import SnapshotSlices
-from quorate.simulation.etcd_store import ObservedStore
-from quorate.simulation.store_agreement import StoreAgreement
-from quorate.simulation.violation import Violation
+from quorate.services.api import SnapshotSlices
+from quorate.services.etcd.store import commands
+from quorate.services.etcd.store.result import Result
+from quorate.services.etcd.store.store import Store
+from quorate.simulation.invariants.state_hash import StoreAgreement
+from quorate.simulation.runtime.violation import Violation
+from quorate.simulation.workloads.etcd.observed_store import ObservedStore
+from quorate.wire.etcd.etcd_pb2 import CompactionRequest, PutRequest, RangeRequest
 
 
 def stores() -> tuple[ObservedStore, ObservedStore, list[Violation]]:

@@ -11,12 +11,12 @@ from quorate.checking.etcd.operations import operations
 from quorate.checking.etcd.records import Call
 from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import KV
-from quorate.client import messages
 from quorate.simulation.faults import FAULTS
-from quorate.simulation.plan import Injection, Plan
-from quorate.simulation.run import run
-from quorate.simulation.services import EtcdUnderTest
-from quorate.simulation.workload_etcd.workload import SimulatedEtcdWorkload
+from quorate.simulation.runner.run import run
+from quorate.simulation.runtime.plan import Injection, Plan
+from quorate.simulation.workloads.etcd.workload import SimulatedEtcdWorkload
+from quorate.simulation.workloads.registry import EtcdUnderTest
+from quorate.wire.etcd import messages
 
 SEEN_IN_A_SHORT_RUN = (
     *("Range", "Put", "DeleteRange", "Txn", "Compaction", "txns succeeded", "txns failed", "reads of the past"),

@@ -10,13 +10,13 @@ from dataclasses import replace
 
 import pytest
 
-from quorate.simulation.cluster import client_host
-from quorate.simulation.disk import SYNC_S
 from quorate.simulation.faults import FAULTS, Setting
-from quorate.simulation.faults.accidents import BACKLOG_S
-from quorate.simulation.faults.drawing import draw_injections
-from quorate.simulation.faults.sequences import SEQUENCES
-from quorate.simulation.plan import Injection
+from quorate.simulation.faults.scenarios.general import SEQUENCES
+from quorate.simulation.faults.scenarios.rare_paths import BACKLOG_S
+from quorate.simulation.harness.cluster import client_host
+from quorate.simulation.runner.fault_generator import draw_injections
+from quorate.simulation.runtime.disk import SYNC_S
+from quorate.simulation.runtime.plan import Injection
 from tests.marks import thorough
 from tests.simulation.faults_stage import Stage
 

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from quorate.simulation.cluster import client_host, host_of
-from quorate.simulation.network import DELAY_S, RETRANSMISSION_S
+from quorate.simulation.harness.cluster import client_host, host_of
+from quorate.simulation.runtime.network import DELAY_S, RETRANSMISSION_S
 from tests.simulation.faults_stage import Stage, host_pairs
 
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.simulation.cluster import client_host, host_of
-from quorate.simulation.disk import SYNC_S
 from quorate.simulation.faults import FAULTS
 from quorate.simulation.faults.disks import noticeable_bits
-from quorate.simulation.plan import Injection
-from quorate.storage.log_errors import CorruptLog
-from quorate.storage.log_recovery import read_log
-from quorate.storage.log_segments import segment_path
+from quorate.simulation.harness.cluster import client_host, host_of
+from quorate.simulation.runtime.disk import SYNC_S
+from quorate.simulation.runtime.plan import Injection
+from quorate.storage.wal.errors import CorruptLog
+from quorate.storage.wal.recovery import read_log
+from quorate.storage.wal.segments import segment_path
 from tests.simulation.faults_stage import Stage
 
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.consensus.membership import NO_CONFIGURATION, Configuration
-from quorate.consensus.protocols import PROTOCOLS
+from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
+from quorate.consensus.api.records import Entry, Recovered, SaveEntry, SaveState
+from quorate.consensus.api.replica import Effects, Leadership, Persisted, ReplicaConfig, Role, Status, Tick
 from quorate.consensus.raft.hard_state import encode_hard_state
-from quorate.consensus.records import Entry, Recovered, SaveEntry, SaveState
-from quorate.consensus.replica import Effects, Leadership, Persisted, ReplicaConfig, Role, Status, Tick
-from quorate.simulation.invariants import GroupInvariants
-from quorate.simulation.raft_invariants import RaftInvariants
-from quorate.simulation.violation import Violation
+from quorate.consensus.registry import PROTOCOLS
+from quorate.simulation.invariants.common import GroupInvariants
+from quorate.simulation.invariants.raft import RaftInvariants
+from quorate.simulation.runtime.violation import Violation
 
 FIRST = Configuration.make(1, {0: "a", 1: "b", 2: "c"})
 ENTRY = Entry(1, 1, b"entry")

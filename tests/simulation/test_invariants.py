@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate.consensus.records import (
+from quorate.consensus.api.records import (
     CompactedThrough,
     Entry,
     Record,
@@ -15,7 +15,7 @@ from quorate.consensus.records import (
     SaveState,
     TruncateFrom,
 )
-from quorate.consensus.replica import (
+from quorate.consensus.api.replica import (
     BarrierPassed,
     Compacted,
     Effects,
@@ -28,9 +28,9 @@ from quorate.consensus.replica import (
     SnapshotSent,
     Tick,
 )
-from quorate.simulation.durable_records import DurableRecords
-from quorate.simulation.invariants import GroupInvariants
-from quorate.simulation.violation import Violation
+from quorate.simulation.invariants.common import GroupInvariants
+from quorate.simulation.invariants.durable_log import DurableRecords
+from quorate.simulation.runtime.violation import Violation
 
 
 def entry(position: int, generation: int = 1, text: bytes = b"") -> Entry:

@@ -12,20 +12,20 @@ from typing import Any
 
 import pytest
 
-from quorate.consensus.barriers import Barrier, Rounds
-from quorate.consensus.progress import Progress
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.consensus.raft import core
+from quorate.consensus.api.replica import BarrierPassed, Effects, Event, NodeId, Send
+from quorate.consensus.common.progress import Progress
+from quorate.consensus.common.read_index import Barrier, Rounds
+from quorate.consensus.raft import state
 from quorate.consensus.raft.candidate import Candidate
-from quorate.consensus.raft.core import Core
 from quorate.consensus.raft.follower import Follower
 from quorate.consensus.raft.hard_state import encode_hard_state
 from quorate.consensus.raft.leader import Leader
 from quorate.consensus.raft.messages import Append, Appended, Commit, RaftMessage, RequestVote, Vote
 from quorate.consensus.raft.replica import RaftReplica
-from quorate.consensus.replica import BarrierPassed, Effects, Event, NodeId, Send
-from quorate.simulation.raft_invariants import RaftInvariants
-from quorate.simulation.violation import Violation
+from quorate.consensus.raft.state import Core
+from quorate.consensus.registry import PROTOCOLS
+from quorate.simulation.invariants.raft import RaftInvariants
+from quorate.simulation.runtime.violation import Violation
 from tests.consensus.exploration import Walk
 from tests.consensus.lab import Server
 
@@ -180,7 +180,7 @@ MISTAKES: dict[str, tuple[tuple[Mistake, ...], str, str | None]] = {
         "election restriction",
         "leader completeness",
     ),
-    "do not save the vote": (((core, "encode_hard_state", save_no_vote),), "durable before spoken", None),
+    "do not save the vote": (((state, "encode_hard_state", save_no_vote),), "durable before spoken", None),
     "count pre-votes as votes": (((Candidate, "receive_vote", take_pre_votes_for_votes),), "election by votes", None),
     "do not record a truncation": (((Core, "truncate_from", truncate_in_memory),), "log matching", None),
     # Without Raft's own: nothing within hundreds of seeds.

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from quorate.simulation.labour import CHANGE_S, MOST_AT_ONCE, Labour
-from quorate.simulation.scheduler import Simulation
-from quorate.simulation.violation import Violation
+from quorate.simulation.runtime.cpu_cost import CHANGE_S, MOST_AT_ONCE, Labour
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.violation import Violation
 
 
 def violations_of(*turns: tuple[int, ...]) -> tuple[list[Violation], float]:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from quorate.consensus.api.records import Entry
+from quorate.consensus.api.replica import Message
 from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.raft import messages as raft
-from quorate.consensus.records import Entry
-from quorate.consensus.replica import Message
 from quorate.consensus.zab import messages as zab
-from quorate.simulation.labels import generation_label, message_label
+from quorate.simulation.tracing.labels import generation_label, message_label
 
 ENTRIES = (Entry(7, 3, b"a"), Entry(8, 3, b"b"))
 BALLOT = 4_000_000_002

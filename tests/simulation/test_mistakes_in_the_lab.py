@@ -13,18 +13,18 @@ from typing import Any
 import msgspec
 import pytest
 
-from quorate.consensus.barriers import Rounds
-from quorate.consensus.core import ServerCore
-from quorate.consensus.paxos import core as paxos_core
+from quorate.consensus.api.replica import Message, NodeId, Send
+from quorate.consensus.common.read_index import Rounds
+from quorate.consensus.common.state import ServerCore
+from quorate.consensus.paxos import state as paxos_core
 from quorate.consensus.paxos.candidate import Candidate, Heard
 from quorate.consensus.paxos.hard_state import encode_hard_state
 from quorate.consensus.paxos.messages import PreVoted, Promise
-from quorate.consensus.replica import Message, NodeId, Send
-from quorate.consensus.zab import core as zab_core
+from quorate.consensus.zab import state as zab_core
 from quorate.consensus.zab.discovery import Discovery
 from quorate.consensus.zab.leader import Leader as ZabLeader
 from quorate.consensus.zab.messages import AckLeader
-from quorate.simulation.violation import Violation
+from quorate.simulation.runtime.violation import Violation
 from tests.consensus import test_paxos_exploration, test_zab_exploration
 
 STEPS = 2000

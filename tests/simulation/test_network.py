@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from quorate.simulation.network import DELAY_S, RETRANSMISSION_S
-from quorate.simulation.scheduler import Simulation
-from quorate.simulation.sockets import PROBE_S, SOCKET_BUFFER_BYTES
+from quorate.simulation.runtime.network import DELAY_S, RETRANSMISSION_S
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.sockets import PROBE_S, SOCKET_BUFFER_BYTES
 from tests.simulation.loops import Recorder
 
 SERVER, CLIENT, OTHER = "10.0.0.1", "10.0.1.1", "10.0.1.2"

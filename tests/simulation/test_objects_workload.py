@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.simulation.run import Options, run_seed
-from quorate.simulation.workload_objects.arena import Arena, Request
-from quorate.simulation.workload_objects.journals import JournalHistory
+from quorate.simulation.runner.run import Options, run_seed
+from quorate.simulation.workloads.objects.checker import Arena, Request
+from quorate.simulation.workloads.objects.journals import JournalHistory
 
 
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])

@@ -11,29 +11,29 @@ from random import Random
 import msgspec
 import pytest
 
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.client.zookeeper_errors import NodeExists, ZooKeeperError
-from quorate.consensus.membership import Configuration
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.client.zookeeper.errors import NodeExists, ZooKeeperError
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.records import Recovered, SaveState
+from quorate.consensus.api.replica import ConsensusProtocol, Message, Receive, ReplicaConfig, Tick
 from quorate.consensus.raft.messages import RaftMessage, RequestVote
-from quorate.consensus.records import Recovered, SaveState
-from quorate.consensus.replica import ConsensusProtocol, Message, Receive, ReplicaConfig, Tick
-from quorate.node.config import LimitsConfig, StorageConfig
-from quorate.node.protocols import CLUSTER_GROUP
-from quorate.services.interface import Service
-from quorate.services.zookeeper.commands import create_session, write
-from quorate.services.zookeeper.protocol import PASSWORD_BYTES, Create, Op
+from quorate.node.config.config import LimitsConfig, StorageConfig
+from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.services.api import Service
 from quorate.services.zookeeper.service import ZOOKEEPER
-from quorate.services.zookeeper.store import Store
-from quorate.services.zookeeper.tree import EPHEMERAL, Result
-from quorate.simulation.cluster import SERVICE_GROUP, ClusterSettings, SimulatedCluster, client_host
-from quorate.simulation.configuration_history import ChangeCounts
-from quorate.simulation.mailbox import MailboxFaults, MailboxRates
-from quorate.simulation.observation import Observer
-from quorate.simulation.scheduler import Simulation
-from quorate.simulation.store_agreement import StoreAgreement
-from quorate.simulation.violation import Violation
-from quorate.simulation.zookeeper_store import FinelySlicedStore, ObservedStore, observed_zookeeper
-from quorate.storage.log import Log
+from quorate.services.zookeeper.store.commands import create_session, write
+from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.tree import EPHEMERAL, Result
+from quorate.simulation.harness.cluster import SERVICE_GROUP, ClusterSettings, SimulatedCluster, client_host
+from quorate.simulation.invariants.membership import ChangeCounts
+from quorate.simulation.invariants.observer import Observer
+from quorate.simulation.invariants.state_hash import StoreAgreement
+from quorate.simulation.runtime.message_faults import MailboxFaults, MailboxRates
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.violation import Violation
+from quorate.simulation.workloads.zookeeper.observed_store import FinelySlicedStore, ObservedStore, observed_zookeeper
+from quorate.storage.wal.log import Log
+from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, Create, Op
 
 NODES = 3
 SETTINGS = ClusterSettings(

@@ -12,7 +12,7 @@ from examples.simulate_counter import Counter, counts_each_increment_once, incre
 
 from quorate.checking.history import Operation
 from quorate.checking.models import IMPOSSIBLE, Action, Model, State
-from quorate.simulation.own import ClientWorld, Simulate, StateMachineClient
+from quorate.simulation.user import ClientWorld, Simulate, StateMachineClient
 from tests.marks import thorough
 from tests.simulation import own_code
 from tests.simulation.own_code import Failed

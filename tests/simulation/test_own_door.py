@@ -10,13 +10,13 @@ from typing import Any, cast
 import pytest
 from examples.simulate_counter import Counter
 
-from quorate.consensus.replica import Leadership, Role
+from quorate.consensus.api.replica import Leadership, Role
 from quorate.errors import OutcomeUnknown, Refused
-from quorate.random_source import RandomSource
-from quorate.services.interface import DoorConfig
-from quorate.services.interface import Refused as Why
-from quorate.simulation.framed_client import StateMachineClient
-from quorate.simulation.framed_wire import (
+from quorate.runtime.random_source import RandomSource
+from quorate.services.api import DoorConfig
+from quorate.services.api import Refused as Why
+from quorate.simulation.harness.framed_client import StateMachineClient
+from quorate.simulation.harness.framed_wire import (
     REPLY_HEAD,
     REQUEST_HEAD,
     Frames,
@@ -25,11 +25,11 @@ from quorate.simulation.framed_wire import (
     encode_reply,
     encode_request,
 )
-from quorate.simulation.own.door import StateMachineDoor
-from quorate.simulation.own.statemachine import Replicas, StateMachineStore
-from quorate.simulation.scheduler import Simulation
-from quorate.simulation.store_agreement import StoreAgreement
-from quorate.simulation.violation import Violation
+from quorate.simulation.invariants.state_hash import StoreAgreement
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.violation import Violation
+from quorate.simulation.user.frontend import StateMachineDoor
+from quorate.simulation.user.statemachine import Replicas, StateMachineStore
 from tests.services.groups import NoFreshReads
 
 HOST, PORT = "10.0.0.1", 2181

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from quorate.simulation.own import trial
-from quorate.simulation.shrink import Progress
+from quorate.simulation.runner.shrink import Progress
+from quorate.simulation.user import runner
 from tests.support.paths import DOCS
 
 pytest_plugins = ["pytester"]
 
 FAILING = """
 import asyncio
-from quorate.simulation.own import StateMachineClient
+from quorate.simulation.user import StateMachineClient
 
 class Counter:
     def __init__(self):
@@ -93,7 +93,7 @@ def test_a_seed_of_the_command_line_is_run(pytester: pytest.Pytester) -> None:
 @pytest.mark.thorough
 def test_the_examples_of_the_documentation_run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        trial, "Progress", lambda failed, tries: Progress(failed, min(tries, 2))
+        runner, "Progress", lambda failed, tries: Progress(failed, min(tries, 2))
     )  # shrinking takes long
     page = (DOCS / "simulation_own.md").read_text(encoding="utf-8")
     for block in re.findall(r"```python\n(# test_\w+\.py\n.*?)```", page, re.DOTALL):
@@ -105,6 +105,6 @@ def test_the_examples_of_the_documentation_run(pytester: pytest.Pytester, monkey
 
 def test_pytest_starts_without_the_simulator() -> None:
     """The plugin is imported by every pytest run of everybody who has Quorate installed."""
-    code = "import quorate.simulation.pytest_plugin, sys; print(sorted(m for m in sys.modules if 'quorate' in m))"
+    code = "import quorate.pytest_plugin, sys; print(sorted(m for m in sys.modules if 'quorate' in m))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "['quorate', 'quorate.simulation', 'quorate.simulation.pytest_plugin']"
+    assert done.stdout.strip() == "['quorate', 'quorate.pytest_plugin']"

@@ -9,8 +9,8 @@ import pytest
 
 from quorate.simulation.faults import FAULTS
 from quorate.simulation.faults.limits import AMOUNTS, problem_of_injection
-from quorate.simulation.plan import RENAMED_FAULTS, Injection, Plan, problem_of, read_plan, write_plan
-from quorate.simulation.run import Options, draw_plan
+from quorate.simulation.runner.run import Options, draw_plan
+from quorate.simulation.runtime.plan import RENAMED_FAULTS, Injection, Plan, problem_of, read_plan, write_plan
 
 GOOD: dict[str, object] = {"seed": 3, "clients": 5, "injections": [{"fault": "crash", "at_s": 2, "for_s": 1}]}
 

@@ -9,11 +9,11 @@ import inspect
 import pytest
 
 import quorate
-from quorate.client.etcd import EtcdClient
-from quorate.client.messages import LeaseKeepAliveResponse
-from quorate.client.session import open_session
-from quorate.simulation.own import ClientWorld, Simulate
-from quorate.simulation.run import Options, run_seed
+from quorate.client.etcd.client import EtcdClient
+from quorate.client.shared.session import open_session
+from quorate.simulation.runner.run import Options, run_seed
+from quorate.simulation.user import ClientWorld, Simulate
+from quorate.wire.etcd.messages import LeaseKeepAliveResponse
 from tests.simulation import own_code
 from tests.simulation.own_code import Failed
 

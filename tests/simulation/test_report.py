@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate.simulation.campaign import Summary, Totals
-from quorate.simulation.plan import Injection, Plan
-from quorate.simulation.report import (
+from quorate.simulation.runner.campaign import Summary, Totals
+from quorate.simulation.runner.report import (
     Recording,
     as_data,
     command_of,
@@ -25,7 +24,8 @@ from quorate.simulation.report import (
     render_totals,
     render_violation,
 )
-from quorate.simulation.trace import Trace
+from quorate.simulation.runtime.plan import Injection, Plan
+from quorate.simulation.tracing.trace import Trace
 from tests.simulation.fake_runs import CULPRIT, run_found_in_the_end, run_poisoned, run_raising, run_well
 
 ALL = ("crash", "delay", "packet-loss")

@@ -15,13 +15,13 @@ from typing import Any
 
 import pytest
 
-from quorate.node.group import ReplicatedGroup
-from quorate.simulation.campaign import summarize
+from quorate.node.replication.group import ReplicatedGroup
 from quorate.simulation.faults import CHANGES_OF_MEMBERS
-from quorate.simulation.plan import Plan
-from quorate.simulation.report import render_violation
-from quorate.simulation.run import Options, draw_plan, required_coverage, run, run_seed
-from quorate.simulation.services import SERVICES
+from quorate.simulation.runner.campaign import summarize
+from quorate.simulation.runner.report import render_violation
+from quorate.simulation.runner.run import Options, draw_plan, required_coverage, run, run_seed
+from quorate.simulation.runtime.plan import Plan
+from quorate.simulation.workloads.registry import SERVICES
 from tests.marks import thorough
 
 SHORT = Options(duration_s=10.0)
@@ -119,7 +119,10 @@ def test_a_run_does_not_depend_on_what_its_process_did_before() -> None:
 
 @pytest.mark.thorough
 def test_a_run_does_not_depend_on_the_hash_seed() -> None:
-    script = "from quorate.simulation.run import Options, run_seed; print(run_seed(5, Options(duration_s=8.0)).digest)"
+    script = (
+        "from quorate.simulation.runner.run import Options, run_seed; "
+        "print(run_seed(5, Options(duration_s=8.0)).digest)"
+    )
     digests = {
         subprocess.run(
             [sys.executable, "-c", script],

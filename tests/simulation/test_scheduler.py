@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from quorate.simulation.disk import SimulatedDisk
-from quorate.simulation.machine import EPOCH_MS, MachineLost
-from quorate.simulation.scheduler import Deadlock, Simulation, UnhandledError
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.machine import EPOCH_MS, MachineLost
+from quorate.simulation.runtime.scheduler import Deadlock, Simulation, UnhandledError
 from tests.simulation.loops import Recorder
 
 SERVER, CLIENT = "10.0.0.1", "10.0.1.1"
@@ -396,7 +396,7 @@ def chatter(seed: int) -> tuple[str, list[tuple[float, bytes]]]:
 
 def cluster_digest(seed: int) -> str:
     """Whole nodes, a client, a power loss, a node that stops in order."""
-    from quorate.client.zookeeper import ZooKeeperClient
+    from quorate.client.zookeeper.client import ZooKeeperClient
     from tests.node.whole_nodes import WholeNodes, endpoint_of  # only here: the rest needs no nodes
 
     cluster = WholeNodes(3, seed)
@@ -416,7 +416,7 @@ def cluster_digest(seed: int) -> str:
 
 
 async def work_again(endpoint: str, seed: int) -> None:
-    from quorate.client.zookeeper import ZooKeeperClient
+    from quorate.client.zookeeper.client import ZooKeeperClient
 
     async with ZooKeeperClient([endpoint], Random(seed), 8_000) as client:
         await client.delete("/n-1")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.simulation.campaign import Runner, Summary, summary_of
-from quorate.simulation.plan import Injection, Plan
-from quorate.simulation.shrink import Progress, shrink
+from quorate.simulation.runner.campaign import Runner, Summary, summary_of
+from quorate.simulation.runner.shrink import Progress, shrink
+from quorate.simulation.runtime.plan import Injection, Plan
 from tests.simulation.fake_runs import (
     CULPRIT,
     POISON,

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.clocks import Order
-from quorate.simulation.trace import Trace, TraceError, TraceEvent, is_noise, relevant
+from quorate.simulation.tracing.trace import Trace, TraceError, TraceEvent, is_noise, relevant
+from quorate.textbook.logical_clocks import Order
 from tests.simulation.random_traces import play, runs, steps
 from tests.support.paths import DOCS
 

@@ -10,13 +10,13 @@ import pytest
 from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import KV
 from quorate.services.zookeeper.service import make_service
-from quorate.simulation.cluster import ClusterSettings, SimulatedCluster, client_host
-from quorate.simulation.plan import Plan
-from quorate.simulation.scheduler import Simulation
-from quorate.simulation.trace import Trace
-from quorate.simulation.workload.client import WorkloadOptions
-from quorate.simulation.workload.workload import SimulatedZooKeeperWorkload, Workload
-from quorate.simulation.zookeeper_store import SESSION_TIMEOUTS
+from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host
+from quorate.simulation.runtime.plan import Plan
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.tracing.trace import Trace
+from quorate.simulation.workloads.zookeeper.client import WorkloadOptions
+from quorate.simulation.workloads.zookeeper.observed_store import SESSION_TIMEOUTS
+from quorate.simulation.workloads.zookeeper.workload import SimulatedZooKeeperWorkload, Workload
 
 CLIENTS = 10
 WHAT_A_RUN_SEES = (

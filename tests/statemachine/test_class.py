@@ -16,7 +16,7 @@ import pytest
 
 import quorate
 from quorate.errors import InvalidCommand, StateMachineFailed
-from quorate.formats import UnknownFormat
+from quorate.runtime.format_version import UnknownFormat
 from quorate.statemachine.store import Definition, Failed, Store, ask
 from tests.statemachine.shop import SoldOut, Stock
 
@@ -355,7 +355,7 @@ def test_a_snapshot_is_read_again_before_its_last_slice(monkeypatch: pytest.Monk
     do(store, Stock.add, "apples")
     slices = iter(store.snapshot())
     next(slices)
-    monkeypatch.setattr("quorate.encoding.forms.Dict.read_items", lambda self, plain, made: {})
+    monkeypatch.setattr("quorate.serialization.type_codecs.Dict.read_items", lambda self, plain, made: {})
     with pytest.raises(StateMachineFailed, match="the state of Stock cannot be written: `items` would come back as"):
         next(slices)
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.simulation.own import Simulate
+from quorate.simulation.user import Simulate
 from tests.support.fixtures.peer_addresses import Peers
 from tests.support.paths import DOCS
 

@@ -18,11 +18,11 @@ from typing import Any, cast
 import pytest
 
 import quorate
-from quorate.certificates import Authority
 from quorate.node.node import Node
-from quorate.node.snapshotting import DamagedData
-from quorate.services.interface import Freshness, Reading
-from quorate.statemachine.door import CallerDoor
+from quorate.node.replication.snapshotter import DamagedData
+from quorate.security.ca import Authority
+from quorate.services.api import Freshness, Reading
+from quorate.statemachine.frontend import CallerDoor
 from tests.statemachine.shop import SoldOut, Stock
 from tests.statemachine.test_class import Account, Bank, Company
 from tests.support.fixtures.peer_addresses import Peers

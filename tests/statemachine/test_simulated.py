@@ -10,7 +10,7 @@ import pytest
 
 import quorate
 from quorate.checking.history import Operation
-from quorate.simulation.own import ClientWorld, CommandClient, Simulate
+from quorate.simulation.user import ClientWorld, CommandClient, Simulate
 from tests.marks import thorough
 from tests.simulation.own_code import Failed
 from tests.simulation.own_code import simulate as simulate_to_fail

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from quorate.consensus.records import (
+from quorate.consensus.api.records import (
     CompactedThrough,
     Entry,
     Record,

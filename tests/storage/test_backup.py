@@ -10,8 +10,8 @@ from random import Random
 import msgspec
 import pytest
 
-from quorate.formats import UnknownFormat
-from quorate.simulation.disk import SimulatedDisk
+from quorate.runtime.format_version import UnknownFormat
+from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.backup import (
     CHUNK_BYTES,
     BackupEncoder,
@@ -23,11 +23,11 @@ from quorate.storage.backup import (
     inspect,
     unpack,
 )
-from quorate.storage.disk import DiskFull
-from quorate.storage.identity import Identity
-from quorate.storage.log import Log
+from quorate.storage.datadir.metadata import Identity
+from quorate.storage.disk.api import DiskFull
 from quorate.storage.rebuild import STAGING
 from quorate.storage.snapshots import SnapshotInfo, Snapshots
+from quorate.storage.wal.log import Log
 from tests.storage.crashes import WatchedDisk
 
 HEADER = BackupHeader(1_700_000_000_123, "0.4.0", "paris", "c" * 32, "raft", b"\x93 the members")

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from quorate.simulation.disk import SimulatedDisk
-from quorate.storage.disk import Disk
-from quorate.storage.memory_disk import MemoryDisk
-from quorate.storage.real_disk import LOCK_NAME, RealDisk
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.storage.disk.api import Disk
+from quorate.storage.disk.memory import MemoryDisk
+from quorate.storage.disk.posix import LOCK_NAME, RealDisk
 
 
 @pytest.fixture(params=["real", "simulated", "memory"])

@@ -12,11 +12,10 @@ from google_crc32c import value
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.formats import NEWEST, OLDEST, UnknownFormat
-from quorate.simulation.disk import SimulatedDisk
-from quorate.simulation.scheduler import Simulation
-from quorate.storage.disk import DiskFull
-from quorate.storage.identity import (
+from quorate.runtime.format_version import NEWEST, OLDEST, UnknownFormat
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.storage.datadir.metadata import (
     FILE_NAME,
     DamagedIdentity,
     Identity,
@@ -25,6 +24,7 @@ from quorate.storage.identity import (
     is_cluster_id,
     is_incarnation,
 )
+from quorate.storage.disk.api import DiskFull
 from tests.storage.crashes import crashed, killed
 
 OWN = "0123456789abcdef" * 2

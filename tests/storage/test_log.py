@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.consensus.records import (
+from quorate.consensus.api.records import (
     CompactedThrough,
     Entry,
     Record,
@@ -17,9 +17,9 @@ from quorate.consensus.records import (
     SaveState,
     TruncateFrom,
 )
-from quorate.simulation.disk import SimulatedDisk
-from quorate.storage.log import Log
-from quorate.storage.log_errors import LogSyncFailed
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.storage.wal.errors import LogSyncFailed
+from quorate.storage.wal.log import Log
 from tests.storage.crashes import crashed, killed
 from tests.storage.log_model import LogModel, entry, random_records
 

@@ -8,21 +8,21 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from quorate.consensus.records import CompactedThrough, Recovered, SaveState
-from quorate.formats import UnknownFormat
-from quorate.simulation.disk import SimulatedDisk
-from quorate.storage.log import Log
-from quorate.storage.log_blocks import (
+from quorate.consensus.api.records import CompactedThrough, Recovered, SaveState
+from quorate.runtime.format_version import UnknownFormat
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.storage.wal.errors import CorruptLog, LogSyncFailed
+from quorate.storage.wal.format import (
     BLOCK_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
     Block,
     SegmentHeader,
     encode_segment_header,
 )
-from quorate.storage.log_errors import CorruptLog, LogSyncFailed
-from quorate.storage.log_inspection import Damage, InspectedRecord, inspect
-from quorate.storage.log_recovery import Recovery, TornTail
-from quorate.storage.log_segments import read_whole, segment_path, walk
+from quorate.storage.wal.inspection import Damage, InspectedRecord, inspect
+from quorate.storage.wal.log import Log
+from quorate.storage.wal.recovery import Recovery, TornTail
+from quorate.storage.wal.segments import read_whole, segment_path, walk
 from tests.storage.crashes import WatchedDisk, crashed, killed
 from tests.storage.log_model import LogModel, entry, random_records
 
@@ -304,7 +304,7 @@ def test_another_format_is_refused_and_not_called_damage(version: int, monkeypat
     disk = SimulatedDisk()
     log, _ = Log.open(disk, segment_bytes=SEGMENT_BYTES)
     log.close()
-    monkeypatch.setattr("quorate.storage.log_blocks.FORMAT_VERSION", version)
+    monkeypatch.setattr("quorate.storage.wal.format.FORMAT_VERSION", version)
     header = encode_segment_header(SegmentHeader(1, SEGMENT_BYTES, 0, 1))
     monkeypatch.undo()
     overwrite(disk, segment_path("log", 1), 0, header)

@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from quorate.consensus.records import CompactedThrough, Recovered, SaveState
-from quorate.simulation.disk import SimulatedDisk, SimulatedFile
-from quorate.simulation.scheduler import Simulation
-from quorate.storage.disk import DiskFull
-from quorate.storage.log import Log
-from quorate.storage.log_blocks import BLOCK_HEADER_BYTES, CLOSING_BLOCK
-from quorate.storage.log_errors import LogSyncFailed
-from quorate.storage.log_recovery import read_log
-from quorate.storage.log_segments import segment_path
-from quorate.storage.real_disk import RealDisk
+from quorate.consensus.api.records import CompactedThrough, Recovered, SaveState
+from quorate.simulation.runtime.disk import SimulatedDisk, SimulatedFile
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.storage.disk.api import DiskFull
+from quorate.storage.disk.posix import RealDisk
+from quorate.storage.wal.errors import LogSyncFailed
+from quorate.storage.wal.format import BLOCK_HEADER_BYTES, CLOSING_BLOCK
+from quorate.storage.wal.log import Log
+from quorate.storage.wal.recovery import read_log
+from quorate.storage.wal.segments import segment_path
 from tests.storage.crashes import killed
 from tests.storage.log_model import entry
 

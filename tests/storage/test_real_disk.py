@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from quorate.storage.disk import DiskFull
-from quorate.storage.log import Log
-from quorate.storage.real_disk import DataFolderInUse, RealDisk
+from quorate.storage.disk.api import DiskFull
+from quorate.storage.disk.posix import DataFolderInUse, RealDisk
+from quorate.storage.wal.log import Log
 from tests.storage.log_model import entry
 
 
@@ -53,7 +53,7 @@ def test_files_and_folders(tmp_path: Path) -> None:
 
 def test_a_folder_in_use_is_refused_to_another_process_until_it_is_let_go(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
-    script = "from pathlib import Path; from quorate.storage.real_disk import RealDisk; RealDisk(Path({!r})).close()"
+    script = "from pathlib import Path; from quorate.storage.disk.posix import RealDisk; RealDisk(Path({!r})).close()"
     command = [sys.executable, "-c", script.format(str(tmp_path))]
     refused = subprocess.run(command, capture_output=True, text=True)
     assert refused.returncode

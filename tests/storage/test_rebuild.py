@@ -9,16 +9,16 @@ from random import Random
 
 import pytest
 
-from quorate.consensus.records import CompactedThrough, Entry, Recovered, SaveState
-from quorate.simulation.disk import SimulatedDisk
+from quorate.consensus.api.records import CompactedThrough, Entry, Recovered, SaveState
+from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.backup import BackupEncoder, BackupHeader, unpack
-from quorate.storage.disk import Disk, DiskFull
-from quorate.storage.identity import DamagedIdentity, Identity, UnfinishedRecovery
-from quorate.storage.log import Log
-from quorate.storage.moves import UNFINISHED, Moves, Purpose, begin
-from quorate.storage.real_disk import RealDisk
+from quorate.storage.datadir.atomic_rename import UNFINISHED, Moves, Purpose, begin
+from quorate.storage.datadir.metadata import DamagedIdentity, Identity, UnfinishedRecovery
+from quorate.storage.disk.api import Disk, DiskFull
+from quorate.storage.disk.posix import RealDisk
 from quorate.storage.rebuild import STAGING, MissingSnapshot, NewIdentity, finish_interrupted, start_over
 from quorate.storage.snapshots import CorruptSnapshot, SnapshotInfo, Snapshots
+from quorate.storage.wal.log import Log
 from tests.storage.crashes import WatchedDisk, crashed, killed
 from tests.storage.log_model import entry
 

@@ -10,15 +10,15 @@ from typing import TypeVar
 
 import pytest
 
-from quorate.consensus.records import SaveState
-from quorate.simulation.disk import SimulatedDisk
-from quorate.storage.disk import Disk, DiskFull
-from quorate.storage.identity import FILE_NAME, DamagedIdentity, Identity, UnfinishedRecovery
-from quorate.storage.log import Log
-from quorate.storage.moves import UNFINISHED, Moves, Purpose, begin
-from quorate.storage.real_disk import LOCK_NAME, RealDisk
-from quorate.storage.set_aside import set_aside, set_aside_at_next_start, was_set_aside
+from quorate.consensus.api.records import SaveState
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.storage.datadir.atomic_rename import UNFINISHED, Moves, Purpose, begin
+from quorate.storage.datadir.metadata import FILE_NAME, DamagedIdentity, Identity, UnfinishedRecovery
+from quorate.storage.datadir.quarantine import set_aside, set_aside_at_next_start, was_set_aside
+from quorate.storage.disk.api import Disk, DiskFull
+from quorate.storage.disk.posix import LOCK_NAME, RealDisk
 from quorate.storage.snapshots import Snapshots
+from quorate.storage.wal.log import Log
 from tests.storage.crashes import WatchedDisk
 from tests.storage.log_model import entry
 

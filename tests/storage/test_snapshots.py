@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.simulation.disk import SimulatedDisk, SimulatedFile
+from quorate.simulation.runtime.disk import SimulatedDisk, SimulatedFile
 from quorate.storage import snapshots as snapshots_module
-from quorate.storage.disk import DiskFull
+from quorate.storage.disk.api import DiskFull
 from quorate.storage.snapshots import CorruptSnapshot, SnapshotInfo, Snapshots
 from tests.storage.crashes import crashed, killed
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from quorate.storage.sync_policy import SyncPolicy
+from quorate.storage.wal.sync_policy import SyncPolicy
 
 
 def run(policy: SyncPolicy, count: int, disk_ms: float, hop_ms: float = 3.0) -> list[bool]:

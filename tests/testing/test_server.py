@@ -19,11 +19,11 @@ import pytest
 from kazoo.client import KazooClient, KazooState
 
 import quorate
-from quorate.client import messages
-from quorate.client.etcd import EtcdClient
-from quorate.client.zookeeper import ZooKeeperClient
-from quorate.storage.memory_disk import MemoryFile
+from quorate.client.etcd.client import EtcdClient
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.storage.disk.memory import MemoryFile
 from quorate.testing import ServerTestCase
+from quorate.wire.etcd import messages
 
 LIMIT_S = 30
 

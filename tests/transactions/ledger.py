@@ -6,10 +6,10 @@ from collections import Counter
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 
-from quorate.simulation.violation import Violation
-from quorate.transactions.messages import Address, Outcome, TransactionId
-from quorate.transactions.records import AnyRecord, Committed, Prepared, Resolved
-from quorate.transactions.table import Table
+from quorate.simulation.runtime.violation import Violation
+from quorate.textbook.two_phase_commit.messages import Address, Outcome, TransactionId
+from quorate.textbook.two_phase_commit.records import AnyRecord, Committed, Prepared, Resolved
+from quorate.textbook.two_phase_commit.table import Table
 from tests.transactions.world import COORDINATOR, World, require
 
 

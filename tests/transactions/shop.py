@@ -6,11 +6,11 @@ import random
 from collections import Counter
 from dataclasses import dataclass
 
-from quorate.transactions.coordinator import Coordinator
-from quorate.transactions.effects import Begin, Refusal
-from quorate.transactions.messages import Address
-from quorate.transactions.participant import Participant
-from quorate.transactions.table import Add, Create, Read, decode_result, operation
+from quorate.textbook.two_phase_commit.coordinator import Coordinator
+from quorate.textbook.two_phase_commit.effects import Begin, Refusal
+from quorate.textbook.two_phase_commit.messages import Address
+from quorate.textbook.two_phase_commit.participant import Participant
+from quorate.textbook.two_phase_commit.table import Add, Create, Read, decode_result, operation
 from tests.transactions.ledger import Ledger
 from tests.transactions.world import CLIENT, COORDINATOR, Host, Life, Packet, World, choose_from, require
 

@@ -6,12 +6,12 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from quorate.simulation.diagram_text import render_text
-from quorate.simulation.trace import Trace
-from quorate.transactions.effects import Send
-from quorate.transactions.messages import Address, AnyMessage, Decision, Outcome, Vote
-from quorate.transactions.records import AnyRecord
-from quorate.transactions.table import Add, operation
+from quorate.simulation.tracing.diagram_text import render_text
+from quorate.simulation.tracing.trace import Trace
+from quorate.textbook.two_phase_commit.effects import Send
+from quorate.textbook.two_phase_commit.messages import Address, AnyMessage, Decision, Outcome, Vote
+from quorate.textbook.two_phase_commit.records import AnyRecord
+from quorate.textbook.two_phase_commit.table import Add, operation
 from tests.support.paths import DOCS
 from tests.transactions.world import CLIENT, COORDINATOR, Host, Life, Packet, World
 

@@ -12,15 +12,15 @@ from random import Random
 import msgspec
 import pytest
 
-from quorate.consensus.membership import Configuration
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.consensus.replica import NodeId, Propose, ReplicaConfig
-from quorate.transactions.coordinator import Coordinator, CoordinatorConfig
-from quorate.transactions.effects import Begin, Effects, Event, Persisted, Receive, Send, Tick
-from quorate.transactions.messages import Address
-from quorate.transactions.records import decode_record, encode_record
-from quorate.transactions.states import CoordinatorState
-from quorate.transactions.table import Add, operation
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.replica import NodeId, Propose, ReplicaConfig
+from quorate.consensus.registry import PROTOCOLS
+from quorate.textbook.two_phase_commit.coordinator import Coordinator, CoordinatorConfig
+from quorate.textbook.two_phase_commit.effects import Begin, Effects, Event, Persisted, Receive, Send, Tick
+from quorate.textbook.two_phase_commit.messages import Address
+from quorate.textbook.two_phase_commit.records import decode_record, encode_record
+from quorate.textbook.two_phase_commit.states import CoordinatorState
+from quorate.textbook.two_phase_commit.table import Add, operation
 from tests.consensus.lab import Lab
 from tests.transactions.world import CLIENT, COORDINATOR, MESSAGES, Packet, World
 

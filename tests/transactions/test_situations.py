@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate.transactions.effects import Begin, Receive, Refusal
-from quorate.transactions.messages import (
+from quorate.textbook.two_phase_commit.effects import Begin, Receive, Refusal
+from quorate.textbook.two_phase_commit.messages import (
     Acknowledgement,
     Address,
     AnyMessage,
@@ -18,9 +18,9 @@ from quorate.transactions.messages import (
     TransactionId,
     Vote,
 )
-from quorate.transactions.records import InvalidRecord, Opened, decode_record, encode_record
-from quorate.transactions.states import CoordinatorState, ParticipantState
-from quorate.transactions.table import Add, Create, Delete, Read, decode_result, operation
+from quorate.textbook.two_phase_commit.records import InvalidRecord, Opened, decode_record, encode_record
+from quorate.textbook.two_phase_commit.states import CoordinatorState, ParticipantState
+from quorate.textbook.two_phase_commit.table import Add, Create, Delete, Read, decode_result, operation
 from tests.transactions.world import CLIENT, COORDINATOR, MESSAGES, World
 
 ORDERS, STOCK, PAYMENT = "orders", "stock", "payment"

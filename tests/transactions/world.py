@@ -17,14 +17,14 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.simulation.violation import Violation
-from quorate.transactions.coordinator import Coordinator, CoordinatorConfig
-from quorate.transactions.effects import Begin, Effects, Event, Persisted, Receive, Refused, Send, Tick
-from quorate.transactions.messages import Address, AnyMessage, Message, Outcome
-from quorate.transactions.participant import Participant, ParticipantConfig
-from quorate.transactions.records import AnyRecord, decode_record, encode_record
-from quorate.transactions.states import CoordinatorState, ParticipantState
-from quorate.transactions.table import Table
+from quorate.simulation.runtime.violation import Violation
+from quorate.textbook.two_phase_commit.coordinator import Coordinator, CoordinatorConfig
+from quorate.textbook.two_phase_commit.effects import Begin, Effects, Event, Persisted, Receive, Refused, Send, Tick
+from quorate.textbook.two_phase_commit.messages import Address, AnyMessage, Message, Outcome
+from quorate.textbook.two_phase_commit.participant import Participant, ParticipantConfig
+from quorate.textbook.two_phase_commit.records import AnyRecord, decode_record, encode_record
+from quorate.textbook.two_phase_commit.states import CoordinatorState, ParticipantState
+from quorate.textbook.two_phase_commit.table import Table
 
 COORDINATOR = "coordinator"
 CLIENT = "client"

@@ -14,8 +14,8 @@ from typing import Any
 import click
 
 from quorate._version import __version__
-from quorate.cli.errors import EXIT_INTERRUPTED, CommandError
-from quorate.formats import UnknownFormat
+from quorate.cli.common.errors import EXIT_INTERRUPTED, CommandError
+from quorate.runtime.format_version import UnknownFormat
 
 SECTIONS = MappingProxyType(
     {
@@ -38,8 +38,21 @@ SECTIONS = MappingProxyType(
         "Laboratory": ("simulate", "check", "compare", "availability"),
     }
 )
-"""Heading -> commands, in the order in which help shows them.  `quorate up` is `up` in `quorate.cli.up`."""
+"""Heading -> commands, in the order in which help shows them."""
 COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
+
+_PACKAGES = MappingProxyType(
+    {
+        **dict.fromkeys(("get", "put", "delete", "ls", "watch", "lock", "unlock", "elect"), "kv"),
+        **dict.fromkeys(("up", "serve", "node"), "run"),
+        **dict.fromkeys(
+            ("status", "console", "member", "leader", "snapshot", "recover", "outbound", "log", "certs", "compile"),
+            "ops",
+        ),
+        **dict.fromkeys(("simulate", "check", "compare", "availability"), "lab"),
+    }
+)
+"""Maps each command to the subpackage of `quorate.cli` that contains its module."""
 
 
 class LazyGroup(click.Group):
@@ -51,7 +64,7 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        module = importlib.import_module(f"quorate.cli.{cmd_name}")
+        module = importlib.import_module(f"quorate.cli.{_PACKAGES[cmd_name]}.{cmd_name}")
         # `compile` is a function of Python's.
         command = getattr(module, f"{cmd_name}_" if cmd_name == "compile" else cmd_name)
         assert isinstance(command, click.Command)

@@ -18,9 +18,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from quorate.client.face import Face, iterates, waits
-from quorate.client.portal import Portal
-from quorate.client.settings import ClientOptions, seconds_of, tls_context
+from quorate.client.concurrency.portal import Portal
+from quorate.client.concurrency.sync_wrapper import Face, iterates, waits
+from quorate.client.shared.config import ClientOptions, seconds_of, tls_context
 from quorate.errors import (
     CallFailed,
     ClientClosed,
@@ -35,11 +35,11 @@ from quorate.errors import (
 )
 from quorate.net.http1.client import NOT_SENT, HttpClient, Response
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
-from quorate.objects.asking import call_request, checked_key, path_of, run_request
-from quorate.objects.kinds import hints_of_call, kind_of, read_other
-from quorate.objects.object import Object
-from quorate.objects.requests import MAX_TIMEOUT_S, make_request_id
-from quorate.objects.transaction import Transaction
+from quorate.objects.model.deferred_calls import call_request, checked_key, path_of, run_request
+from quorate.objects.model.object import Object
+from quorate.objects.model.reflection import hints_of_call, kind_of, read_other
+from quorate.objects.model.transaction import Transaction
+from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, make_request_id
 
 O = TypeVar("O", bound=Object)  # noqa: E741
 A = TypeVar("A")

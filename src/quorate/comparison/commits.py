@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from random import Random
 
-from quorate.comparison.stage import (
+from quorate.comparison.testbed import (
     NoLeader,
     Setting,
     Stage,
@@ -19,10 +19,10 @@ from quorate.comparison.stage import (
     put,
     stage,
 )
-from quorate.consensus.replica import NodeId
-from quorate.net.grpc.client import Channel
+from quorate.consensus.api.replica import NodeId
+from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import Code, GrpcError
-from quorate.simulation.machine import Machine
+from quorate.simulation.runtime.machine import Machine
 
 LEADER: NodeId = 0
 IDLE_S = 8.0

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
 
-from quorate.comparison.stage import Setting, Stage, in_peace, stage
+from quorate.comparison.testbed import Setting, Stage, in_peace, stage
 
 ALIKE_SPREAD = 0.01
 """Election timeouts differ by at most a hundredth, so that all nodes that lost the leader stand at nearly one time."""

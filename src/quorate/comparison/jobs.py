@@ -11,8 +11,8 @@ from quorate.comparison.commits import CommitFigures, CommitSize, measure_commit
 from quorate.comparison.crashes import Crash, CrashFigures, measure_crashes
 from quorate.comparison.partitions import Partition, PartitionFigures, measure_partition, partitions_of
 from quorate.comparison.profiles import PROFILES, STEPS, VARIANTS, variant_of
-from quorate.comparison.stage import Setting
-from quorate.simulation.workers import Lost, Workers
+from quorate.comparison.testbed import Setting
+from quorate.simulation.runner.process_pool import Lost, Workers
 
 TASK_LIMIT_S: Final = 300.0
 """Of real time; each takes some seconds."""

@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from quorate.client.messages import RangeResponse
-from quorate.comparison.stage import NoLeader, Setting, Stage, connect, get, in_peace, put, stage
-from quorate.consensus.replica import NodeId
+from quorate.comparison.testbed import NoLeader, Setting, Stage, connect, get, in_peace, put, stage
+from quorate.consensus.api.replica import NodeId
 from quorate.net.grpc.status import GrpcError
-from quorate.simulation.cluster import host_of
+from quorate.simulation.harness.cluster import host_of
+from quorate.wire.etcd.messages import RangeResponse
 
 LEADER: NodeId = 0
 UNTIL_SETTLED_S = 15.0

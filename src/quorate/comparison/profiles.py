@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import TypeAlias
 
+from quorate.consensus.api.quorums import Flexible
+from quorate.consensus.api.replica import ConsensusProtocol
 from quorate.consensus.paxos import flexible
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.consensus.replica import ConsensusProtocol
-from quorate.node.protocols import quorum_sizes
-from quorate.quorums import Flexible
+from quorate.consensus.registry import PROTOCOLS
+from quorate.node.config.protocols import quorum_sizes
 
 Bounds: TypeAlias = tuple[float, float]
 """Of a time in seconds; what happens lies anywhere between, each time anew."""

@@ -15,10 +15,8 @@ from functools import cached_property, partial
 from typing import Any
 
 from quorate._version import __version__
-from quorate.consensus.paxos import flexible
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.consensus.records import Recovered
-from quorate.consensus.replica import (
+from quorate.consensus.api.records import Recovered
+from quorate.consensus.api.replica import (
     ConsensusProtocol,
     Message,
     PeerLost,
@@ -27,39 +25,37 @@ from quorate.consensus.replica import (
     Role,
     SendSnapshot,
 )
-from quorate.net.connection import Direction
-from quorate.net.errors import ContainedError
-from quorate.net.handshake import Handshake, LocalIdentity
-from quorate.net.links import Links
-from quorate.net.listener import PeerListener
-from quorate.net.secret import Secret
-from quorate.net.transfer import TransferReceiver
-from quorate.net.turns import Turns
-from quorate.node.addresses import NO_ADDRESS, Address
-from quorate.node.admin import AdminListener, AdminPages, Kept, observing_pages
-from quorate.node.config import NodeConfig, protections, settings_of
-from quorate.node.console import Console
-from quorate.node.data_folder import OpenFolder, give_up, open_folder
-from quorate.node.decoding import check_log
-from quorate.node.door_requests import DoorRequests
-from quorate.node.driver import Driver
-from quorate.node.environment import Environment
-from quorate.node.gate import Gate
-from quorate.node.group import ReplicatedGroup
-from quorate.node.guards import Guards
-from quorate.node.handover import HandOvers
-from quorate.node.lookout import Lookout
-from quorate.node.metrics import MetricsPage
-from quorate.node.neighbours import Neighbours
-from quorate.node.operations import Operations
-from quorate.node.outbox import Outbox
-from quorate.node.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, deciding_quorums, quorum_sizes
-from quorate.node.room import DiskRoom
-from quorate.node.roster import Roster, Standing
-from quorate.node.self_watch import SelfWatch
-from quorate.node.snapshotting import DamagedData, Snapshotter
-from quorate.node.steering import Steering
-from quorate.node.wire import (
+from quorate.consensus.paxos import flexible
+from quorate.consensus.registry import PROTOCOLS
+from quorate.net.peer.connection import Direction
+from quorate.net.peer.handshake import Handshake, LocalIdentity
+from quorate.net.peer.listener import PeerListener
+from quorate.net.peer.shared_secret_auth import Secret
+from quorate.net.peer.snapshot_transfer import TransferReceiver
+from quorate.net.peer.transport import Links
+from quorate.net.server.errors import ContainedError
+from quorate.net.server.input_scheduler import Turns
+from quorate.node.admin.cluster_api import DoorRequests
+from quorate.node.admin.console import Console
+from quorate.node.admin.operations import Operations
+from quorate.node.admin.server import AdminListener, AdminPages, Kept, observing_pages
+from quorate.node.admin.status_stream import Lookout
+from quorate.node.config.address import NO_ADDRESS, Address
+from quorate.node.config.config import NodeConfig, protections, settings_of
+from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, deciding_quorums, quorum_sizes
+from quorate.node.data_dir import OpenFolder, give_up, open_folder
+from quorate.node.host.environment import Environment
+from quorate.node.membership.peer_admission import Roster, Standing
+from quorate.node.membership.peer_status import Neighbours
+from quorate.node.membership.reconciler import Steering
+from quorate.node.monitor import SelfWatch
+from quorate.node.monitoring.metrics import MetricsPage
+from quorate.node.replication.decode_check import check_log
+from quorate.node.replication.disk_full import DiskRoom
+from quorate.node.replication.driver import Driver
+from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.leader_transfer import HandOvers
+from quorate.node.replication.messages import (
     NODE_MESSAGES,
     FrameReader,
     Look,
@@ -71,10 +67,14 @@ from quorate.node.wire import (
     Stopping,
     Yield,
 )
-from quorate.services.cluster.door import ClusterDoor
-from quorate.services.cluster.store import ClusterStore
-from quorate.services.interface import DoorConfig, Group, Service
-from quorate.storage.set_aside import was_set_aside
+from quorate.node.replication.outbox import Outbox
+from quorate.node.replication.snapshotter import DamagedData, Snapshotter
+from quorate.node.security.authorizer import Gate
+from quorate.node.security.context import Guards
+from quorate.services.api import DoorConfig, Group, Service
+from quorate.services.membership.frontend import ClusterDoor
+from quorate.services.membership.store import ClusterStore
+from quorate.storage.datadir.quarantine import was_set_aside
 from quorate.storage.snapshots import SnapshotInfo
 
 _log = logging.getLogger(__name__)

@@ -13,11 +13,11 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.encoding.codec import Row
-from quorate.encoding.declarations import hints_of
-from quorate.encoding.forms import Unfit
 from quorate.errors import InvalidCommand
-from quorate.statemachine.machine import StateMachine, commands_of
+from quorate.serialization.codec import Row
+from quorate.serialization.schema import hints_of
+from quorate.serialization.type_codecs import Unfit
+from quorate.statemachine.base import StateMachine, commands_of
 
 SHOWN_CHARACTERS: Final = 200
 """Of the arguments of one call, in a message."""

@@ -10,7 +10,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-from quorate.statemachine.machine import StateMachine
+from quorate.statemachine.base import StateMachine
 from quorate.statemachine.replicated import AsyncReplicated
 
 M = TypeVar("M", bound=StateMachine)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Concatenate, Final, Generic, Literal, ParamSpec, TypeAlias, TypeVar
 
-from quorate.services.interface import Freshness, Level, Reading
-from quorate.statemachine.machine import StateMachine
+from quorate.services.api import Freshness, Level, Reading
+from quorate.statemachine.base import StateMachine
 from quorate.statemachine.store import ask
 
 M = TypeVar("M", bound=StateMachine)

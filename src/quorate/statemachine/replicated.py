@@ -13,8 +13,8 @@ from pathlib import Path
 from types import MappingProxyType, TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
-from quorate.consensus.protocols import PROTOCOLS
-from quorate.consensus.replica import Leadership, Role
+from quorate.consensus.api.replica import Leadership, Role
+from quorate.consensus.registry import PROTOCOLS
 from quorate.errors import (
     CannotStart,
     InvalidCommand,
@@ -23,9 +23,8 @@ from quorate.errors import (
     Refused,
     StateMachineFailed,
 )
-from quorate.formats import UnknownFormat
-from quorate.node.addresses import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address
-from quorate.node.config import (
+from quorate.node.config.address import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address
+from quorate.node.config.config import (
     MAX_MEMBERS,
     LimitsConfig,
     ListenConfig,
@@ -34,19 +33,20 @@ from quorate.node.config import (
     TimingConfig,
     TlsConfig,
 )
-from quorate.node.environment import Environment
-from quorate.node.guards import Guards
+from quorate.node.config.security import LISTENERS, is_loopback
+from quorate.node.host.environment import Environment
 from quorate.node.node import HostedService, Node
-from quorate.node.protection import LISTENERS, is_loopback
-from quorate.node.repair import DAMAGED, start_node
-from quorate.services.interface import DoorConfig, Freshness, Group, Reading, Service
-from quorate.statemachine.door import CallerDoor
-from quorate.statemachine.machine import StateMachine
+from quorate.node.rejoin import DAMAGED, start_node
+from quorate.node.security.context import Guards
+from quorate.runtime.format_version import UnknownFormat
+from quorate.services.api import DoorConfig, Freshness, Group, Reading, Service
+from quorate.statemachine.base import StateMachine
+from quorate.statemachine.frontend import CallerDoor
 from quorate.statemachine.reads import Consistency, StateMachineReader
 from quorate.statemachine.store import Definition, Store, ask
-from quorate.storage.identity import IdentityMismatch
-from quorate.storage.log_errors import LogSyncFailed
-from quorate.storage.real_disk import RealDisk
+from quorate.storage.datadir.metadata import IdentityMismatch
+from quorate.storage.disk.posix import RealDisk
+from quorate.storage.wal.errors import LogSyncFailed
 
 M = TypeVar("M", bound=StateMachine)
 R = TypeVar("R")

@@ -1,4 +1,4 @@
-"""A user's class as `quorate.services.interface.Store`: pure."""
+"""A user's class as `quorate.services.api.Store`: pure."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from zlib import crc32
 
 import msgspec
 
-from quorate import formats
 from quorate.errors import CommandError, InvalidState, StateMachineFailed
-from quorate.services.interface import StoreLoader
+from quorate.runtime import format_version
+from quorate.services.api import StoreLoader
+from quorate.statemachine.base import StateMachine, read
 from quorate.statemachine.commands import Call, CommandCodec
-from quorate.statemachine.data import StateCodec
-from quorate.statemachine.machine import StateMachine, read
+from quorate.statemachine.state_codec import StateCodec
 
 M = TypeVar("M", bound=StateMachine)
 
@@ -32,7 +32,7 @@ CHECKED_BYTES: Final = 1 << 16
 """After a start the state is checked after each command, until so much was looked at; later with each snapshot."""
 
 FORMAT: Final = 2
-"""Of snapshots.  1 was without the marks of `quorate.encoding`; it is read as well."""
+"""Of snapshots.  1 was without the marks of `quorate.serialization`; it is read as well."""
 
 _UNCHANGING: Final = (type(None), bool, int, float, str, bytes)
 
@@ -191,12 +191,12 @@ def _tell(error: BaseException) -> str:
 
 
 class Store(Generic[M]):
-    """`quorate.services.interface.Store` of one replica."""
+    """`quorate.services.api.Store` of one replica."""
 
     def __init__(self, definition: Definition[M]) -> None:
         self.definition = definition
         self.machine = definition.create()
-        self.common_format = formats.FIRST
+        self.common_format = format_version.FIRST
         self.format = definition.format
         self.commands = 0
         """Carried out so far."""
@@ -266,7 +266,7 @@ class Store(Generic[M]):
 
 
 class Slices:
-    """`quorate.services.interface.SnapshotSlices` of bytes that are there already.
+    """`quorate.services.api.SnapshotSlices` of bytes that are there already.
 
     The log is cut once all of them are written, so none is given before it was read again.
     """
@@ -293,7 +293,7 @@ class Slices:
 
 
 class _Loader(Generic[M]):
-    """`quorate.services.interface.StoreLoader`."""
+    """`quorate.services.api.StoreLoader`."""
 
     def __init__(self, store: Store[M]) -> None:
         self._store = store
@@ -303,7 +303,7 @@ class _Loader(Generic[M]):
     def feed(self, slice_: bytes) -> None:
         """Raises UnknownFormat."""
         if self._head is None:
-            formats.check_item(f"the snapshot of {self._store.definition.name}", slice_, 3, 1, FORMAT)
+            format_version.check_item(f"the snapshot of {self._store.definition.name}", slice_, 3, 1, FORMAT)
             self._head = msgspec.msgpack.decode(slice_, type=_Head)
         else:
             self._state += slice_

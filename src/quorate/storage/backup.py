@@ -32,10 +32,10 @@ from typing import Final, TypeVar
 import msgspec
 from google_crc32c import extend, value
 
-from quorate import formats
-from quorate.storage import system
-from quorate.storage.disk import Disk
-from quorate.storage.identity import Identity
+from quorate.runtime import format_version
+from quorate.storage.datadir.metadata import Identity
+from quorate.storage.disk import fsync
+from quorate.storage.disk.api import Disk
 from quorate.storage.rebuild import STAGED_SNAPSHOTS, discard_staged
 from quorate.storage.snapshots import CorruptSnapshot, Readable, SnapshotInfo, Snapshots, read_slices, snapshot_path
 
@@ -112,8 +112,8 @@ class _End(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 class BackupEncoder:
     """Turns snapshots into the bytes of a backup, in order: `begin`, then `snapshot` of each group, then `finish`."""
 
-    def __init__(self, cluster_format: int = formats.NEWEST) -> None:
-        """`cluster_format` is the newest format (`quorate.formats`) that the snapshots may have."""
+    def __init__(self, cluster_format: int = format_version.NEWEST) -> None:
+        """`cluster_format` is the newest format (`quorate.runtime.format_version`) that the snapshots may have."""
         self._version = FORMAT_VERSION if cluster_format >= 4 else 1
         self._crc = 0
         self._file_bytes = 0
@@ -165,7 +165,7 @@ class BackupReceiver:
         self._path = path
         self._partial = path.with_name(path.name + _PARTIAL)
         self._partial.unlink(missing_ok=True)  # of a save that was killed
-        self._file = os.fdopen(system.create_private(self._partial), "wb")
+        self._file = os.fdopen(fsync.create_private(self._partial), "wb")
 
     def write(self, data: bytes) -> None:
         """Raises OSError: abandon it then."""
@@ -179,11 +179,11 @@ class BackupReceiver:
         try:
             self._file.flush()
             info = inspect(self._partial)
-            system.sync(self._file.fileno())
+            fsync.sync(self._file.fileno())
             self._file.close()
             _check_free(self._path)
             self._partial.rename(self._path)
-            system.sync_folder(self._path.parent)
+            fsync.sync_folder(self._path.parent)
         except BaseException:
             self.abandon()
             raise
@@ -267,7 +267,7 @@ class _BackupFile:
         self._offset = len(start)
         # Its checksum covers the start, so another format is told from damage.
         kind, body = self._next_frame()
-        formats.check(str(self._path), version, 1, FORMAT_VERSION)
+        format_version.check(str(self._path), version, 1, FORMAT_VERSION)
         if kind != _HEADER:
             raise self._corrupt(self._frame_offset, "the header is missing")
         header = self._decode(body, BackupHeader)
@@ -282,7 +282,9 @@ class _BackupFile:
             self._verify_chunks(group)
             kind, body = self._next_frame()
         if kind not in (_HEADER, _CHUNK, _END):
-            raise formats.undecodable(str(self._path), f"unknown frame kind {kind} at offset {self._frame_offset}")
+            raise format_version.undecodable(
+                str(self._path), f"unknown frame kind {kind} at offset {self._frame_offset}"
+            )
         if kind != _END:
             raise self._corrupt(self._frame_offset, "neither a snapshot nor the end follows here")
         expected = _End(len(groups), sum(group.size_bytes for group in groups.values()), self._frame_offset)
@@ -370,7 +372,9 @@ class _BackupFile:
         try:
             return msgspec.msgpack.decode(body, type=of)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise formats.undecodable(f"the frame at offset {self._frame_offset} of {self._path}", error) from error
+            raise format_version.undecodable(
+                f"the frame at offset {self._frame_offset} of {self._path}", error
+            ) from error
 
     def _corrupt(self, offset: int, reason: str) -> CorruptBackup:
         return CorruptBackup(str(self._path), offset, reason)

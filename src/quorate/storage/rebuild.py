@@ -15,13 +15,10 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from quorate import formats
-from quorate.consensus.records import CompactedThrough, Entry, Record, Recovered, SaveEntry, SaveState
-from quorate.consensus.replica import NodeId
-from quorate.storage.disk import Disk
-from quorate.storage.identity import FILE_NAME, DamagedIdentity, Identity, check_finished
-from quorate.storage.log import DEFAULT_SEGMENT_BYTES, Log
-from quorate.storage.moves import (
+from quorate.consensus.api.records import CompactedThrough, Entry, Record, Recovered, SaveEntry, SaveState
+from quorate.consensus.api.replica import NodeId
+from quorate.runtime import format_version
+from quorate.storage.datadir.atomic_rename import (
     DamagedMoves,
     Moves,
     Purpose,
@@ -31,8 +28,11 @@ from quorate.storage.moves import (
     settle_names,
     unfinished_moves,
 )
-from quorate.storage.set_aside import state_files
+from quorate.storage.datadir.metadata import FILE_NAME, DamagedIdentity, Identity, check_finished
+from quorate.storage.datadir.quarantine import state_files
+from quorate.storage.disk.api import Disk
 from quorate.storage.snapshots import SnapshotInfo, Snapshots
+from quorate.storage.wal.log import DEFAULT_SEGMENT_BYTES, Log
 
 STAGING = "recovering"
 STAGED_SNAPSHOTS = f"{STAGING}/snapshots"
@@ -94,7 +94,7 @@ def start_over(
             cluster_id=identity.cluster_id,
             formation=identity.formation,
             recovered_from=identity.recovered_from,
-            format=formats.NEWEST,
+            format=format_version.NEWEST,
             path=_STAGED_IDENTITY,
         )
         replaced = ("log", "snapshots") if unpacked else ("log",)

@@ -20,8 +20,8 @@ from typing import Final, Protocol
 
 from google_crc32c import extend, value
 
-from quorate import formats
-from quorate.storage.disk import Disk, DiskFull, File
+from quorate.runtime import format_version
+from quorate.storage.disk.api import Disk, DiskFull, File
 
 FORMAT_VERSION: Final = 1
 _MAGIC: Final = b"QUORSNAP"
@@ -312,7 +312,7 @@ def read_slices(file: Readable, info: SnapshotInfo, path: str) -> Iterator[bytes
     crc = value(header)
     if magic != _MAGIC or reader.take(_CRC.size) != _CRC.pack(crc):
         raise CorruptSnapshot(path, 0, "the header is damaged")
-    formats.check(path, version, FORMAT_VERSION)
+    format_version.check(path, version, FORMAT_VERSION)
     found = (group, position, generation, service.rstrip(b"\0").decode("ascii", "replace"))
     if found != (info.group, info.position, info.generation, info.service):
         raise CorruptSnapshot(path, 0, f"the header says group, position, generation, service {found}")
@@ -333,12 +333,14 @@ def read_slices(file: Readable, info: SnapshotInfo, path: str) -> Iterator[bytes
         if kind == _END:
             break
         if kind != _SLICE:
-            raise formats.undecodable(path, f"unknown frame kind {kind} at offset {start}")
+            raise format_version.undecodable(path, f"unknown frame kind {kind} at offset {start}")
         slice_count += 1
         slice_bytes += length
         yield body
     if body != _END_BODY.pack(slice_count, slice_bytes):
         # The checksums are chained, so no frame is missing: the writer used another layout.
-        raise formats.undecodable(path, f"the end frame does not count {slice_count} slices of {slice_bytes} bytes")
+        raise format_version.undecodable(
+            path, f"the end frame does not count {slice_count} slices of {slice_bytes} bytes"
+        )
     if reader.offset != info.size_bytes:
         raise CorruptSnapshot(path, reader.offset, "the file goes on after its end frame")

@@ -4,6 +4,6 @@
 and cut off.  pytest has both as fixtures, `quorate_server` and `quorate_cluster`.
 """
 
-from quorate.testing.cases import ClusterTestCase, ServerTestCase
+from quorate.testing.unittest_cases import ClusterTestCase, ServerTestCase
 
 __all__ = ["ClusterTestCase", "ServerTestCase"]

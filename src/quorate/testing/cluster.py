@@ -16,10 +16,10 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from quorate.errors import CannotStart
-from quorate.node.config import NodeConfig, make_config, render_config
+from quorate.node.config.config import NodeConfig, make_config, render_config
 from quorate.statemachine.embedded import loopback_ports
 from quorate.testing.loop_thread import LoopThread
-from quorate.testing.relays import Relays
+from quorate.testing.proxy import Relays
 
 HOST: Final = "127.0.0.1"
 NODES: Final = range(3)

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from quorate.net.background_loop import new_background_loop
+from quorate.runtime.background_loop import new_background_loop
 
 R = TypeVar("R")
 

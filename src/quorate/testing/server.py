@@ -11,29 +11,29 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
-from quorate.client.session import mark_expired
+from quorate.client.shared.session import mark_expired
 from quorate.errors import CannotStart, NodeStopped
-from quorate.formats import UnknownFormat
-from quorate.node.addresses import NO_ADDRESS, Address
-from quorate.node.config import SERVICE_GROUPS, ListenConfig, NodeConfig, StorageConfig
-from quorate.node.environment import Environment
-from quorate.node.group import ReplicatedGroup
+from quorate.node.config.address import NO_ADDRESS, Address
+from quorate.node.config.config import SERVICE_GROUPS, ListenConfig, NodeConfig, StorageConfig
+from quorate.node.host.environment import Environment
+from quorate.node.main import host_services
 from quorate.node.node import HostedService, Node
-from quorate.node.process import host_services
-from quorate.node.repair import DAMAGED, start_node
-from quorate.objects.code import Code
-from quorate.objects.inline import InlineWorker
-from quorate.objects.outside import real_world
-from quorate.services.etcd.door import EtcdDoor
-from quorate.services.etcd.store import Store as EtcdStore
-from quorate.services.objects.door import ObjectsDoor
+from quorate.node.rejoin import DAMAGED, start_node
+from quorate.node.replication.group import ReplicatedGroup
+from quorate.objects.model.loader import Code
+from quorate.objects.worker.environment import real_world
+from quorate.objects.worker.inline import InlineWorker
+from quorate.runtime.format_version import UnknownFormat
+from quorate.services.etcd.frontend import EtcdDoor
+from quorate.services.etcd.store.store import Store as EtcdStore
+from quorate.services.objects.frontend import ObjectsDoor
 from quorate.services.objects.http import HttpFront
 from quorate.services.objects.service import make_service
-from quorate.services.zookeeper.door import ZooKeeperDoor
-from quorate.storage.identity import IdentityMismatch
-from quorate.storage.log_errors import LogSyncFailed
-from quorate.storage.memory_disk import MemoryDisk
-from quorate.storage.real_disk import RealDisk
+from quorate.services.zookeeper.frontend import ZooKeeperDoor
+from quorate.storage.datadir.metadata import IdentityMismatch
+from quorate.storage.disk.memory import MemoryDisk
+from quorate.storage.disk.posix import RealDisk
+from quorate.storage.wal.errors import LogSyncFailed
 from quorate.testing.loop_thread import LoopThread
 
 HOST: Final = "127.0.0.1"

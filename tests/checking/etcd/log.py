@@ -8,9 +8,9 @@ from __future__ import annotations
 from copy import deepcopy
 from typing import Any
 
+from quorate.checking.etcd.check import findings
 from quorate.checking.etcd.model import Past
 from quorate.checking.etcd.order import effect
-from quorate.checking.etcd.promise import findings
 from quorate.checking.etcd.records import (
     EVERYTHING,
     Call,
@@ -24,8 +24,8 @@ from quorate.checking.etcd.records import (
     Watch,
 )
 from quorate.checking.etcd.watches import due
-from quorate.client import messages
-from quorate.services.etcd.errors import EtcdError
+from quorate.wire.etcd import messages
+from quorate.wire.etcd.errors import EtcdError
 
 
 class Log:

@@ -7,8 +7,8 @@ import pytest
 from quorate.checking.etcd.model import Impossible, Past
 from quorate.checking.etcd.order import effect
 from quorate.checking.etcd.records import Request, Response
-from quorate.client import messages
-from quorate.services.etcd.errors import EtcdError
+from quorate.wire.etcd import messages
+from quorate.wire.etcd.errors import EtcdError
 
 
 def do(past: Past, request: Request) -> Response:

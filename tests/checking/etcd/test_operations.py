@@ -6,8 +6,8 @@ from quorate.checking.etcd.operations import operations
 from quorate.checking.etcd.records import Call
 from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import KV
-from quorate.client import messages
-from quorate.services.etcd.errors import EtcdError
+from quorate.wire.etcd import messages
+from quorate.wire.etcd.errors import EtcdError
 from tests.checking.etcd.log import Log
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from quorate.checking.etcd.records import Use, Watch
-from quorate.client import messages
-from quorate.services.etcd.errors import EtcdError
+from quorate.wire.etcd import messages
+from quorate.wire.etcd.errors import EtcdError
 from tests.checking.etcd.log import Log
 
 

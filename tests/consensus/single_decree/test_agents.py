@@ -7,16 +7,17 @@ from random import Random
 import msgspec
 import pytest
 
-from quorate.consensus.replica import Send
-from quorate.consensus.single_decree import Acceptor, Learner, Proposer
-from quorate.consensus.single_decree.hard_state import (
+from quorate.consensus.api.quorums import Majority
+from quorate.consensus.api.replica import Send
+from quorate.textbook.single_decree_paxos import Acceptor, Learner, Proposer
+from quorate.textbook.single_decree_paxos.hard_state import (
     InvalidHardState,
     decode_acceptor,
     decode_proposer,
     encode_acceptor,
     encode_proposer,
 )
-from quorate.consensus.single_decree.messages import (
+from quorate.textbook.single_decree_paxos.messages import (
     NO_BALLOT,
     Accept,
     Accepted,
@@ -28,8 +29,7 @@ from quorate.consensus.single_decree.messages import (
     Proposal,
     Rejected,
 )
-from quorate.consensus.single_decree.proposer import Phase
-from quorate.quorums import Majority
+from quorate.textbook.single_decree_paxos.proposer import Phase
 
 LOW, MIDDLE, HIGH = Ballot(1, 4), Ballot(2, 1), Ballot(2, 5)
 ACCEPTORS = Majority((1, 2, 3))

@@ -6,11 +6,11 @@ from random import Random
 
 import pytest
 
-from quorate.consensus.replica import Message, NodeId
-from quorate.consensus.single_decree.hard_state import decode_proposer
-from quorate.consensus.single_decree.messages import Accept
-from quorate.random_source import RandomSource
-from quorate.simulation.trace import Trace
+from quorate.consensus.api.replica import Message, NodeId
+from quorate.runtime.random_source import RandomSource
+from quorate.simulation.tracing.trace import Trace
+from quorate.textbook.single_decree_paxos.hard_state import decode_proposer
+from quorate.textbook.single_decree_paxos.messages import Accept
 from tests.consensus.single_decree.world import World
 
 

@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
-from quorate.consensus.replica import Message, NodeId
-from quorate.consensus.single_decree.messages import Accept
-from quorate.simulation.diagram_text import render_text
-from quorate.simulation.trace import Trace
+from quorate.consensus.api.replica import Message, NodeId
+from quorate.simulation.tracing.diagram_text import render_text
+from quorate.simulation.tracing.trace import Trace
+from quorate.textbook.single_decree_paxos.messages import Accept
 from tests.consensus.single_decree.test_duel import AtOnce, duel
 from tests.consensus.single_decree.world import World
 from tests.support.paths import DOCS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from quorate.consensus.replica import NodeId
+from quorate.consensus.api.replica import NodeId
 from tests.consensus.single_decree.world import AS_THEY_ARE, Agents, Climate, Violation, World
 
 FAULTS_MS = 1_000

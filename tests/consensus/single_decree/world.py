@@ -12,13 +12,21 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final, NamedTuple, Protocol
 
-from quorate.consensus.replica import Message, NodeId
-from quorate.consensus.single_decree import Acceptor, Learner, Proposer
-from quorate.consensus.single_decree.hard_state import decode_acceptor
-from quorate.consensus.single_decree.messages import Accept, Accepted, Effects, Prepare, Promise, Proposal, Rejected
-from quorate.quorums import Majority
-from quorate.random_source import RandomSource
-from quorate.simulation.trace import Trace
+from quorate.consensus.api.quorums import Majority
+from quorate.consensus.api.replica import Message, NodeId
+from quorate.runtime.random_source import RandomSource
+from quorate.simulation.tracing.trace import Trace
+from quorate.textbook.single_decree_paxos import Acceptor, Learner, Proposer
+from quorate.textbook.single_decree_paxos.hard_state import decode_acceptor
+from quorate.textbook.single_decree_paxos.messages import (
+    Accept,
+    Accepted,
+    Effects,
+    Prepare,
+    Promise,
+    Proposal,
+    Rejected,
+)
 
 STRAGGLERS_MS: Final = 600
 

@@ -7,9 +7,9 @@ from itertools import chain, combinations, product
 
 import pytest
 
-from quorate.consensus.synchronous.floodset import flood
-from quorate.consensus.synchronous.late import one_late_message
-from quorate.consensus.synchronous.rounds import Crash, Late
+from quorate.textbook.floodset.floodset import flood
+from quorate.textbook.floodset.late_message import one_late_message
+from quorate.textbook.floodset.rounds import Crash, Late
 
 GROUPS = [(processes, faults) for processes in range(1, 5) for faults in range(min(processes, 2) + 1)]
 

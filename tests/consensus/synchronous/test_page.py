@@ -6,11 +6,11 @@ from collections.abc import Callable, Collection
 
 import pytest
 
-from quorate.consensus.synchronous.floodset import Outcome, flood
-from quorate.consensus.synchronous.late import one_late_message
-from quorate.consensus.synchronous.rounds import Crash
-from quorate.simulation.diagram_text import render_text
-from quorate.simulation.trace import Trace
+from quorate.simulation.tracing.diagram_text import render_text
+from quorate.simulation.tracing.trace import Trace
+from quorate.textbook.floodset.floodset import Outcome, flood
+from quorate.textbook.floodset.late_message import one_late_message
+from quorate.textbook.floodset.rounds import Crash
 from tests.support.paths import DOCS
 
 PAGE = DOCS / "protocols" / "synchronous.md"

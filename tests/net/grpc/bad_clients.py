@@ -7,17 +7,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from quorate.net.grpc.calls import ServerOptions
-from quorate.net.grpc.client import Channel
+from quorate.net.grpc.api import ServerOptions
+from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.framing import encode_message
-from quorate.net.grpc.server import GrpcServer
-from quorate.net.grpc.server_connection import ServerConnection
+from quorate.net.grpc.server.connection import ServerConnection
+from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.http1.server import HttpServer
 from quorate.net.http2.connection import Connection, Role
 from quorate.net.http2.events import DataReceived, Event, ResponseReceived, TrailersReceived
 from quorate.net.http2.headers import encode
 from quorate.net.http2.limits import Limits
-from quorate.simulation.scheduler import Simulation
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.net.grpc.echo import EchoService
 
 SERVER, GOOD, BAD = "10.0.0.1", "10.0.0.2", "10.0.0.3"

@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 
 import uvloop
 
-from quorate.net.grpc.calls import Call, Method, ServerOptions, Streaming, Unary
-from quorate.net.grpc.server import GrpcServer
+from quorate.net.grpc.api import Call, Method, ServerOptions, Streaming, Unary
+from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code
 
 T = TypeVar("T")

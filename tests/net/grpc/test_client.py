@@ -11,19 +11,19 @@ from typing import Any
 
 import pytest
 
-from quorate.net.errors import ContainedError
-from quorate.net.grpc.calls import Call, Method, ServerOptions, StreamHandler, Streaming, Unary
-from quorate.net.grpc.client import Channel, NotSentError
-from quorate.net.grpc.server import GrpcServer
-from quorate.net.grpc.server_connection import ServerConnection
+from quorate.net.grpc.api import Call, Method, ServerOptions, StreamHandler, Streaming, Unary
+from quorate.net.grpc.client.channel import Channel, NotSentError
+from quorate.net.grpc.server.connection import ServerConnection
+from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code, GrpcError
-from quorate.net.http2.codes import ErrorCode
 from quorate.net.http2.connection import Connection, Role
+from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import RequestReceived
+from quorate.net.http2.flow_control import ResponseForm
 from quorate.net.http2.headers import encode
 from quorate.net.http2.limits import Limits
-from quorate.net.http2.sending import ResponseForm
-from quorate.simulation.scheduler import Simulation
+from quorate.net.server.errors import ContainedError
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.net.grpc.echo import EchoService
 from tests.simulation.loops import LOCAL, BuildLoop, on_every_loop, run
 

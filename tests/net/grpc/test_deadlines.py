@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.net.grpc.deadlines import MAX_SPARE_SLOTS, Deadlines
-from quorate.simulation.scheduler import Simulation
+from quorate.simulation.runtime.scheduler import Simulation
 
 
 def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:

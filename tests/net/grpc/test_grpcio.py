@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
-from quorate.net.grpc.calls import ServerOptions
+from quorate.net.grpc.api import ServerOptions
 from quorate.net.grpc.status import Code
 from tests.net.grpc.echo import LIMIT_S, ServerThread
 

@@ -18,14 +18,14 @@ import uvloop
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quorate.net.grpc import server, server_connection
-from quorate.net.grpc.calls import Call, ServerOptions, Unary
+from quorate.net.grpc.api import Call, ServerOptions, Unary
 from quorate.net.grpc.framing import encode_message
-from quorate.net.grpc.lingering import MAX_LINGERING
-from quorate.net.grpc.server import GrpcServer
+from quorate.net.grpc.server import connection, server
+from quorate.net.grpc.server.half_closed_streams import MAX_LINGERING
+from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.http2 import frames
-from quorate.net.http2.codes import ErrorCode
 from quorate.net.http2.connection import Connection, Role
+from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import (
     DataReceived,
     PingAcknowledged,
@@ -78,7 +78,7 @@ def test_a_client_whose_machine_is_gone_is_given_up() -> None:
             assert not {"closed", "over"} & set(world.told())
             world.simulation.network.cut(BAD, SERVER)
             world.simulation.network.cut(SERVER, BAD)
-            await asyncio.sleep(server_connection.SILENCE_LIMIT_S - 5)
+            await asyncio.sleep(connection.SILENCE_LIMIT_S - 5)
             assert not world.is_cut_off()
             await asyncio.sleep(20)
             assert world.is_cut_off()
@@ -196,7 +196,7 @@ def test_a_client_that_does_not_read_its_socket_is_cut_off_and_costs_little_unti
             assert not transport.is_reading()
             assert transport.get_write_buffer_size() < 4 << 20
             assert world.connection._http2.queued_total() == 0
-            await asyncio.sleep(server_connection.SILENCE_LIMIT_S + 20)
+            await asyncio.sleep(connection.SILENCE_LIMIT_S + 20)
             assert world.is_cut_off()
             assert world.told().count("closed") == 2
 
@@ -281,8 +281,8 @@ def test_requests_that_are_not_answered_take_no_more_than_so_much() -> None:
                 await settle()
             assert len(world.service.kept) < 60
             held_bytes = world.connection._held_bytes
-            bound_bytes = server_connection.MAX_HELD_BYTES + Limits().connection_window_bytes
-            assert server_connection.MAX_HELD_BYTES < held_bytes < bound_bytes
+            bound_bytes = connection.MAX_HELD_BYTES + Limits().connection_window_bytes
+            assert connection.MAX_HELD_BYTES < held_bytes < bound_bytes
             client.http2.ping(b"you hear")
             client.write()
             await settle()
@@ -311,7 +311,7 @@ def test_requests_of_many_clients_that_are_not_answered_take_no_more_than_so_muc
                 await settle()
             held_bytes = world.server._held_bytes
             bound_bytes = server.MAX_HELD_BYTES + len(clients) * Limits().connection_window_bytes
-            assert server.MAX_HELD_BYTES < held_bytes < bound_bytes < 6 * server_connection.MAX_HELD_BYTES
+            assert server.MAX_HELD_BYTES < held_bytes < bound_bytes < 6 * connection.MAX_HELD_BYTES
             answered = 0
             while answered < 180:
                 while world.service.kept:
@@ -355,7 +355,7 @@ def test_few_bytes_that_become_very_many_do_so_some_at_a_time() -> None:
             client.http2.reset(cancelled, ErrorCode.CANCEL)
             client.write()
             await settle()
-            assert world.connection._held_bytes < server_connection.MAX_HELD_BYTES + 3_000_000
+            assert world.connection._held_bytes < connection.MAX_HELD_BYTES + 3_000_000
             while len(client.statuses()) < 200:
                 while world.service.kept:
                     world.service.kept.pop().reply(b"")
@@ -378,7 +378,7 @@ def test_beginnings_of_messages_take_no_more_than_so_much() -> None:
                 client.http2.send_data(stream_id, encode_message(bytes(1_000_000))[:900_000], False)
                 client.write()
             await asyncio.sleep(60)
-            assert world.connection._partial_bytes <= server_connection.MAX_PARTIAL_BYTES
+            assert world.connection._partial_bytes <= connection.MAX_PARTIAL_BYTES
             assert "8" in client.statuses()
             assert not client.lost.is_set()
 
@@ -394,7 +394,7 @@ def test_headers_of_open_calls_take_no_more_than_so_much() -> None:
             streams = [client.http2.open_stream(block, False) for _ in range(900)]
             client.write()
             await settle()
-            taken = server_connection.MAX_HEADERS_BYTES // 30_000
+            taken = connection.MAX_HEADERS_BYTES // 30_000
             assert 0.95 * taken < len(world.connection._calls) <= taken
             assert client.statuses() == ["8"] * (900 - len(world.connection._calls))
             for stream_id in streams:
@@ -593,7 +593,7 @@ def test_who_brings_little_is_served_before_who_brings_much(run: Callable[[Corou
 
 
 def test_a_lost_connection_s_calls_end_over_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_connection, "ENDED_AT_ONCE", 10)
+    monkeypatch.setattr(connection, "ENDED_AT_ONCE", 10)
     world = World()
 
     async def work() -> None:

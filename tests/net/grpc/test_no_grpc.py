@@ -9,17 +9,17 @@ from typing import Any
 import pytest
 import uvloop
 
-from quorate.net import turns
-from quorate.net.grpc import plain
-from quorate.net.grpc.calls import ServerOptions
-from quorate.net.grpc.server import GrpcServer
+from quorate.net.grpc.api import ServerOptions
+from quorate.net.grpc.server import http_fallback
+from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.http1.messages import Answering, Request, Stream, text_answer
 from quorate.net.http1.server import HttpOptions, HttpServer
-from quorate.net.http2.codes import ErrorCode
+from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import ResponseReceived, StreamReset
 from quorate.net.http2.headers import encode
 from quorate.net.http2.limits import Limits
-from quorate.net.newcomers import FIRST_BYTES
+from quorate.net.server import input_scheduler
+from quorate.net.server.protocol_sniffer import FIRST_BYTES
 from tests.garbage import alive, without_collector
 from tests.net.grpc.bad_clients import (
     EMPTY_SETTINGS,
@@ -186,9 +186,9 @@ def test_a_request_whose_client_has_left_is_freed_at_once() -> None:
         async with bad_client() as client:
             ask(client, "/slow")
             await settle()
-            assert alive(plain._Exchange)
+            assert alive(http_fallback._Exchange)
         await settle()
-        assert not alive(plain._Exchange)
+        assert not alive(http_fallback._Exchange)
 
     with without_collector():
         World(http=pages.http).misbehave(work)
@@ -200,12 +200,12 @@ def test_one_connection_has_a_hundred_requests_at_a_time() -> None:
 
     async def work() -> None:
         async with bad_client() as client:
-            for _ in range(plain.MAX_EXCHANGES + 5):
+            for _ in range(http_fallback.MAX_EXCHANGES + 5):
                 ask(client, "/slow")
             await settle()
             refused = [event for event in client.events if isinstance(event, StreamReset)]
             assert [event.code for event in refused] == [ErrorCode.REFUSED_STREAM] * 5
-        await until(lambda: pages.closed == plain.MAX_EXCHANGES)
+        await until(lambda: pages.closed == http_fallback.MAX_EXCHANGES)
 
     world.misbehave(work)
 
@@ -217,7 +217,7 @@ def test_little_is_read_of_newcomers_and_nothing_lost(
 ) -> None:
     """A thousand may come in one turn of the loop."""
     if is_late:
-        monkeypatch.setattr(turns, "LITTLE_BYTES", 0)
+        monkeypatch.setattr(input_scheduler, "LITTLE_BYTES", 0)
     openings: list[bytes] = []
     go_on = GrpcServer._go_on
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.net.grpc.calls import Call, Method, ServerOptions, Unary
+from quorate.net.grpc.api import Call, Method, ServerOptions, Unary
 from quorate.net.grpc.framing import encode_message
 from quorate.net.grpc.status import Code
 from tests.net.grpc.echo import LIMIT_S, EchoService, ServerThread

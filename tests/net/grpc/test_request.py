@@ -7,8 +7,8 @@ from types import MappingProxyType
 import hpack
 import pytest
 
-from quorate.net.grpc.calls import Unary
-from quorate.net.grpc.request import RequestHead, head_of
+from quorate.net.grpc.api import Unary
+from quorate.net.grpc.server.request_headers import RequestHead, head_of
 from quorate.net.http2.headers import BlockDecoder, Headers
 from quorate.net.http2.limits import Limits
 

@@ -15,9 +15,9 @@ from typing import Any
 import grpc
 import pytest
 
-from quorate.net import tls
-from quorate.net.grpc.calls import ServerOptions
-from quorate.net.grpc.tls import EncryptedKey, server_context
+from quorate.net.grpc.alpn import EncryptedKey, server_context
+from quorate.net.grpc.api import ServerOptions
+from quorate.net.tls import server as tls_server
 from tests.net.grpc.echo import HOST, LIMIT_S, ServerThread
 
 ECHO = "/test.Echo/Echo"
@@ -178,7 +178,7 @@ def test_a_key_that_is_encrypted_is_refused_by_its_name(certificates: Certificat
 def test_silent_connections_do_not_keep_others_out(
     server: ServerThread, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tls, "MAX_ARRIVING", 2)
+    monkeypatch.setattr(tls_server, "MAX_ARRIVING", 2)
     with ExitStack() as stack:
         silent = [stack.enter_context(socket.create_connection((HOST, server.port), LIMIT_S)) for _ in range(4)]
         assert [connection.recv(1) for connection in silent[:2]] == [b"", b""], "the oldest are closed"

@@ -8,18 +8,18 @@ import socket
 import pytest
 import uvloop
 
-from quorate.net.grpc.calls import Call, ServerOptions, Unary
-from quorate.net.grpc.chunked import ChunkedMessage, DeferredPart
+from quorate.net.grpc.api import Call, ServerOptions, Unary
+from quorate.net.grpc.chunked_message import ChunkedMessage, DeferredPart
 from quorate.net.grpc.framing import encode_message
-from quorate.net.grpc.long_answers import SENT_AT_ONCE_BYTES
-from quorate.net.grpc.server import GrpcServer
-from quorate.net.grpc.server_call import ServerCall
-from quorate.net.grpc.server_connection import ServerConnection
+from quorate.net.grpc.server.call import ServerCall
+from quorate.net.grpc.server.connection import ServerConnection
+from quorate.net.grpc.server.large_responses import SENT_AT_ONCE_BYTES
+from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code
 from quorate.net.http1.messages import text_answer
 from quorate.net.http1.server import HttpOptions, HttpServer
-from quorate.net.http2.codes import ErrorCode
 from quorate.net.http2.connection import Connection, Role
+from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.headers import encode
 from quorate.net.http2.limits import Limits
 from tests.garbage import alive, without_collector

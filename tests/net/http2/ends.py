@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from quorate.net.http2 import frames
-from quorate.net.http2.codes import ErrorCode
 from quorate.net.http2.connection import Connection, Role
+from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import ConnectionFailed, DataReceived, Event, RequestReceived
+from quorate.net.http2.flow_control import ResponseForm
 from quorate.net.http2.headers import encode
 from quorate.net.http2.limits import Limits
-from quorate.net.http2.sending import ResponseForm
 
 REQUEST_PAIRS = (
     *((":method", "POST"), (":scheme", "http"), (":path", "/etcdserverpb.KV/Range"), (":authority", "localhost")),

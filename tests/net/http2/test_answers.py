@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quorate.net.http2.codes import ErrorCode
 from quorate.net.http2.connection import Connection, Role
+from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import (
     AnswerReceived,
     DataReceived,
@@ -15,9 +15,9 @@ from quorate.net.http2.events import (
     StreamReset,
     TrailersReceived,
 )
+from quorate.net.http2.flow_control import ResponseForm
 from quorate.net.http2.headers import encode
 from quorate.net.http2.limits import Limits
-from quorate.net.http2.sending import ResponseForm
 
 REQUEST = encode([(":method", "POST"), (":scheme", "http"), (":path", "/a"), (":authority", "b")])
 HEADERS = encode([(":status", "200"), ("content-type", "application/grpc")])

@@ -8,8 +8,8 @@ import pytest
 from hpack import Encoder
 
 from quorate.net.http2 import frames
-from quorate.net.http2.codes import ErrorCode
 from quorate.net.http2.connection import Role
+from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import DataReceived, RequestReceived, ResponseReceived, StreamReset
 from quorate.net.http2.headers import encode
 from quorate.net.http2.limits import Limits

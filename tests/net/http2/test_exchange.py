@@ -8,8 +8,8 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
 from quorate.net.http2 import frames
-from quorate.net.http2.codes import ErrorCode
 from quorate.net.http2.connection import CannotOpenStream, Connection, Role
+from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import (
     DataReceived,
     Drained,
@@ -22,9 +22,9 @@ from quorate.net.http2.events import (
     StreamReset,
     TrailersReceived,
 )
+from quorate.net.http2.flow_control import ResponseForm
 from quorate.net.http2.headers import encode
 from quorate.net.http2.limits import Limits
-from quorate.net.http2.sending import ResponseForm
 from tests.net.http2.ends import (
     REQUEST,
     RESPONSE,

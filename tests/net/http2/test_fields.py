@@ -13,9 +13,9 @@ from hypothesis import HealthCheck, given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
-from quorate.net.http2.codes import ErrorCode, Violation
-from quorate.net.http2.fields import Field, FieldDecoder
+from quorate.net.http2.errors import ErrorCode, Violation
 from quorate.net.http2.headers import BlockDecoder, Headers
+from quorate.net.http2.hpack_fast_path import Field, FieldDecoder
 from quorate.net.http2.limits import Limits
 
 LIMIT_BYTES = 1_500

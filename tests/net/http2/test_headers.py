@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
-from quorate.net.http2.codes import Violation
+from quorate.net.http2.errors import Violation
 from quorate.net.http2.events import RequestReceived
 from quorate.net.http2.headers import BlockDecoder, Headers, encode
 from quorate.net.http2.limits import Limits

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import pytest
 
 from quorate.net.http2 import frames
-from quorate.net.http2.codes import ErrorCode
 from quorate.net.http2.connection import Connection, Role
+from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import ConnectionFailed, RequestReceived, StreamReset
 from quorate.net.http2.headers import encode
 from quorate.net.http2.limits import Limits

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from quorate.services.cluster.commands import AnyCommand, Bind, Form, Member, Reached, encode
-from quorate.services.cluster.store import ClusterStore, Outcome
+from quorate.services.membership.commands import AnyCommand, Bind, Form, Member, Reached, encode
+from quorate.services.membership.store import ClusterStore, Outcome
 
 GROUPS = [0, 1]
 

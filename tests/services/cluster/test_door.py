@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from quorate.consensus.replica import Leadership, NodeId, Role
-from quorate.random_source import RandomSource
-from quorate.services.cluster.commands import Add, Form, Member, Remove
-from quorate.services.cluster.door import ChangeRefused, ClusterDoor, OutcomeUnknown, Waiter
-from quorate.services.cluster.service import CLUSTER
-from quorate.services.cluster.store import ClusterStore, Outcome
-from quorate.services.interface import Door, DoorConfig, Group, Refused
+from quorate.consensus.api.replica import Leadership, NodeId, Role
+from quorate.runtime.random_source import RandomSource
+from quorate.services.api import Door, DoorConfig, Group, Refused
+from quorate.services.membership.commands import Add, Form, Member, Remove
+from quorate.services.membership.frontend import ChangeRefused, ClusterDoor, OutcomeUnknown, Waiter
+from quorate.services.membership.service import CLUSTER
+from quorate.services.membership.store import ClusterStore, Outcome
 from tests.services.cluster.stories import Story, address, voter
 from tests.services.groups import NoFreshReads
 from tests.simulation.loops import BuildLoop, on_every_loop, run

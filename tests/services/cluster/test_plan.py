@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.services.cluster.commands import Add, Promote, Remove, Swap
-from quorate.services.cluster.plan import MAX_LAG, Change, Side, Transfer, Verdict, judge
+from quorate.services.membership.commands import Add, Promote, Remove, Swap
+from quorate.services.membership.safety_check import MAX_LAG, Change, Side, Transfer, Verdict, judge
 from tests.services.cluster.stories import Story, address
 
 

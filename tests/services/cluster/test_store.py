@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.consensus.membership import NO_CONFIGURATION, Configuration
-from quorate.formats import UnknownFormat
-from quorate.services.cluster.addresses import normalise
-from quorate.services.cluster.commands import (
+from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
+from quorate.runtime.format_version import UnknownFormat
+from quorate.services.api import Store
+from quorate.services.membership.addresses import normalise
+from quorate.services.membership.commands import (
     Add,
     Bind,
     Form,
@@ -22,8 +23,7 @@ from quorate.services.cluster.commands import (
     decode,
     encode,
 )
-from quorate.services.cluster.store import MAX_MEMBERS, ClusterStore
-from quorate.services.interface import Store
+from quorate.services.membership.store import MAX_MEMBERS, ClusterStore
 from tests.services.cluster.stories import GROUPS, Story, address, folder, voter
 
 

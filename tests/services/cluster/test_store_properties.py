@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.services.cluster.commands import (
+from quorate.services.membership.commands import (
     NOBODY,
     Add,
     AnyCommand,
@@ -22,7 +22,7 @@ from quorate.services.cluster.commands import (
     decode,
     encode,
 )
-from quorate.services.cluster.store import MAX_MEMBERS, ClusterStore
+from quorate.services.membership.store import MAX_MEMBERS, ClusterStore
 from tests.services.cluster.stories import Story, address, folder
 
 nodes = st.integers(1, 5)

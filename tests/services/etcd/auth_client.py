@@ -7,8 +7,8 @@ from typing import Any
 import grpc
 from google.protobuf.message import Message
 
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.errors import EtcdError
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
 from tests.services.etcd.door_cluster import Doors
 
 READ, WRITE, READWRITE = pb.Permission.READ, pb.Permission.WRITE, pb.Permission.READWRITE

@@ -18,7 +18,7 @@ import grpc
 from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.auth_client import path_of
 
 Answer: TypeAlias = str

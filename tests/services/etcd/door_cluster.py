@@ -17,14 +17,14 @@ from typing import Any, NamedTuple, TypeVar
 import grpc
 from google.protobuf.message import Message
 
-from quorate.consensus.replica import Leadership, Role
-from quorate.net.principal import Principal
-from quorate.random_source import RandomSource
-from quorate.services.etcd.door import EtcdDoor
-from quorate.services.etcd.options import EtcdOptions
+from quorate.consensus.api.replica import Leadership, Role
+from quorate.runtime.random_source import RandomSource
+from quorate.security.principal import Principal
+from quorate.services.api import DoorConfig, Member, NotDone, Refused
+from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.frontend import EtcdDoor
 from quorate.services.etcd.service import make_service
-from quorate.services.etcd.store import Store
-from quorate.services.interface import DoorConfig, Member, NotDone, Refused
+from quorate.services.etcd.store.store import Store
 from tests.processes.cluster import eventually
 from tests.services.groups import NoFreshReads
 
@@ -43,7 +43,7 @@ class Submitted(NamedTuple):
 
 
 class FakeGroup(NoFreshReads):
-    """One node's `quorate.services.interface.Group`."""
+    """One node's `quorate.services.api.Group`."""
 
     def __init__(self, cluster: DoorCluster, node_id: int) -> None:
         self._cluster = cluster
@@ -93,7 +93,7 @@ class FakeGroup(NoFreshReads):
 
 
 class FakeCluster:
-    """One node's `quorate.services.interface.Cluster`: whatever is asked for is done at once."""
+    """One node's `quorate.services.api.Cluster`: whatever is asked for is done at once."""
 
     def __init__(self, cluster: DoorCluster, node_id: int) -> None:
         self._cluster = cluster

@@ -6,24 +6,24 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from quorate.consensus.replica import Leadership, Role
-from quorate.net.grpc.calls import Call
-from quorate.net.grpc.chunked import ChunkedMessage
+from quorate.consensus.api.replica import Leadership, Role
+from quorate.net.grpc.api import Call
+from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
-from quorate.net.principal import ANYBODY, Principal, Proof
-from quorate.random_source import RandomSource
-from quorate.services.etcd import commands
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.errors import EtcdError
-from quorate.services.etcd.header import HeaderWriter
-from quorate.services.etcd.parts import Parts
-from quorate.services.etcd.proposing import Proposal
-from quorate.services.etcd.readings import Reading
-from quorate.services.etcd.reads import Reads
-from quorate.services.etcd.results import Result
-from quorate.services.etcd.store import Store
-from quorate.services.etcd.submissions import Submissions
-from quorate.services.steps import Steps
+from quorate.runtime.random_source import RandomSource
+from quorate.runtime.steps import Steps
+from quorate.security.principal import ANYBODY, Principal, Proof
+from quorate.services.etcd.common.response_header import HeaderWriter
+from quorate.services.etcd.mvcc.response_parts import Parts
+from quorate.services.etcd.pipeline.proposer import Proposal
+from quorate.services.etcd.pipeline.read_queue import Reads
+from quorate.services.etcd.pipeline.write_queue import Submissions
+from quorate.services.etcd.store import commands
+from quorate.services.etcd.store.pinned_read import Reading
+from quorate.services.etcd.store.result import Result
+from quorate.services.etcd.store.store import Store
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
 from tests.services.etcd.store_helpers import callers_of
 from tests.services.groups import NoFreshReads
 

@@ -21,8 +21,8 @@ import xml.etree.ElementTree as ElementTree
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from quorate.node.addresses import Address
-from quorate.node.config import render_config
+from quorate.node.config.address import Address
+from quorate.node.config.config import render_config
 from tests.services.etcd.peer import Etcd, Peer, Quorate, environment
 from tests.support.paths import DOCS
 

@@ -7,16 +7,16 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
-from quorate.net.grpc.calls import Call, StreamHandler
-from quorate.net.grpc.chunked import ChunkedMessage
+from quorate.net.grpc.api import Call, StreamHandler
+from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
-from quorate.net.principal import ANYBODY
+from quorate.security.principal import ANYBODY
 
 M = TypeVar("M", bound=Message)
 
 
 class RecordedCall:
-    """`quorate.net.grpc.calls.Call`: the client's side says when it reads."""
+    """`quorate.net.grpc.api.Call`: the client's side says when it reads."""
 
     def __init__(self) -> None:
         self.path = ""

@@ -16,7 +16,7 @@ from typing import Any
 from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.processes.cluster import READY_S, eventually
 from tests.services.etcd.peer import Peer, etcdctl, running_etcdctl
 

@@ -11,13 +11,13 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
-from quorate.certificates import Authority
-from quorate.net.contexts import server_context
-from quorate.net.credentials import Credentials
-from quorate.net.principal import ANYBODY, Principal, Proof
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.errors import EtcdError
-from quorate.services.etcd.options import EtcdOptions
+from quorate.net.tls.contexts import server_context
+from quorate.net.tls.credentials import Credentials
+from quorate.security.ca import Authority
+from quorate.security.principal import ANYBODY, Principal, Proof
+from quorate.services.etcd.common.config import EtcdOptions
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
 from tests.services.etcd.auth_client import ALL, READ, READWRITE, WRITE, Somebody, answer
 from tests.services.etcd.door_cluster import Doors, serving
 from tests.services.etcd.test_leases import KeepAlive, leader_unheard, wait_some_ticks
@@ -302,7 +302,7 @@ def test_what_is_no_matter_of_keys_needs_a_user_or_root(nobody: Somebody) -> Non
 
 
 class Notes:
-    """`quorate.services.interface.Audit`."""
+    """`quorate.services.api.Audit`."""
 
     reads = writes = True
 

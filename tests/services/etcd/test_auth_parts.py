@@ -16,18 +16,19 @@ from google.protobuf.message import Message
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.services.etcd import commands
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.auth import accounts, gate, passwords
-from quorate.services.etcd.auth.callers import Callers
+from quorate.services.etcd.auth import passwords
+from quorate.services.etcd.auth.authenticator import Callers
 from quorate.services.etcd.auth.jwt_tokens import JwtTokens, read_keys
 from quorate.services.etcd.auth.passwords import Passwords
-from quorate.services.etcd.auth.ranges import NO_END, Ranges
 from quorate.services.etcd.auth.tokens import SimpleTokens
-from quorate.services.etcd.errors import EtcdError, Refusal
-from quorate.services.etcd.options import EtcdOptions
+from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.rpc import auth_interceptor
 from quorate.services.etcd.service import make_service
-from quorate.services.etcd.store import Store
+from quorate.services.etcd.store import auth_store, commands
+from quorate.services.etcd.store.key_ranges import NO_END, Ranges
+from quorate.services.etcd.store.store import Store
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError, Refusal
 from tests.services.etcd.recording import RecordedCall
 from tests.services.etcd.store_helpers import apply_all, sweep
 from tests.services.etcd.watch_bench import bench, creation
@@ -73,13 +74,13 @@ def guarded_store() -> Store:
     store = Store()
     permission = pb.Permission(permType=pb.Permission.READWRITE, key=b"a")
     changes = [
-        change(accounts.ADD_USER, pb.AuthUserAddRequest(name="root", hashedPassword="cm9vdA==")),
-        change(accounts.ADD_USER, pb.AuthUserAddRequest(name="ann", hashedPassword="YW5u")),
-        change(accounts.ADD_ROLE, pb.AuthRoleAddRequest(name="r")),
-        change(accounts.GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name="r", perm=permission)),
-        change(accounts.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
-        change(accounts.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="ann", role="r")),
-        change(accounts.ENABLE, pb.AuthEnableRequest()),
+        change(auth_store.ADD_USER, pb.AuthUserAddRequest(name="root", hashedPassword="cm9vdA==")),
+        change(auth_store.ADD_USER, pb.AuthUserAddRequest(name="ann", hashedPassword="YW5u")),
+        change(auth_store.ADD_ROLE, pb.AuthRoleAddRequest(name="r")),
+        change(auth_store.GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name="r", perm=permission)),
+        change(auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
+        change(auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="ann", role="r")),
+        change(auth_store.ENABLE, pb.AuthEnableRequest()),
     ]
     assert [result.error for result in apply_all(store, changes)] == [None] * len(changes)
     return store
@@ -116,12 +117,12 @@ def test_replicas_with_different_roles_are_told_apart() -> None:
 
 
 def test_users_and_roles_have_no_more_room_than_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(accounts, "MAX_BYTES", 1_000)
+    monkeypatch.setattr(auth_store, "MAX_BYTES", 1_000)
     store = Store()
-    add = [change(accounts.ADD_ROLE, pb.AuthRoleAddRequest(name=f"r{number}")) for number in range(5)]
+    add = [change(auth_store.ADD_ROLE, pb.AuthRoleAddRequest(name=f"r{number}")) for number in range(5)]
     assert [result.error for result in apply_all(store, add)] == [None] * 3 + [EtcdError.NO_SPACE] * 2
     assert (
-        apply_all(store, [change(accounts.DELETE_ROLE, pb.AuthRoleDeleteRequest(role="r0")), add[3]])[1].error is None
+        apply_all(store, [change(auth_store.DELETE_ROLE, pb.AuthRoleDeleteRequest(role="r0")), add[3]])[1].error is None
     )
 
 
@@ -145,7 +146,7 @@ def test_a_token_lives_from_use_to_use_on_each_node() -> None:
         assert here.rights(call).name == "ann"
     there.tick(7_299)
     assert there.rights(call).name == "ann"
-    store.accounts.apply(accounts.ADD_ROLE + pb.AuthRoleAddRequest(name="other").SerializeToString())
+    store.accounts.apply(auth_store.ADD_ROLE + pb.AuthRoleAddRequest(name="other").SerializeToString())
     there.tick(7_550)
     assert there.rights(call).name == "ann", "a change of others is none of its own"
     there.tick(7_900)
@@ -208,7 +209,7 @@ def test_a_signed_token_ends_with_its_time_and_with_any_change_of_users(tmp_path
     callers = Callers(store, verifier, 0)
     assert callers.rights(call_with(token)).may_write(b"a")
     assert callers.rights(call_with(f"Bearer {token}")).may_write(b"a")
-    store.accounts.apply(accounts.ADD_ROLE + pb.AuthRoleAddRequest(name="other").SerializeToString())
+    store.accounts.apply(auth_store.ADD_ROLE + pb.AuthRoleAddRequest(name="other").SerializeToString())
     assert callers.rights(call_with(token)).key_error is EtcdError.AUTH_REVISION_OLD
     clock_ms[0] += 90_001
     callers.tick(90_001)
@@ -289,7 +290,7 @@ def test_a_stream_that_ends_with_its_first_message_leaves_nothing() -> None:
     """Messages wait for a barrier, and are handed over together."""
     with bench() as it:
         call = RecordedCall()
-        waiting = call.handler = gate._Waiting(call, it.watching.open)
+        waiting = call.handler = auth_interceptor._Waiting(call, it.watching.open)
         for message in (b"no request", creation(b"a").SerializeToString()):
             waiting.message(message)
         it.do(waiting.go_on)

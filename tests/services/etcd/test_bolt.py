@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.services.etcd.bolt.pages import PAGE_BYTES
-from quorate.services.etcd.bolt.reading import DamagedDatabase, NotADatabase, open_database, read_bucket
-from quorate.services.etcd.bolt.writing import Bucket, DatabaseWriter
+from quorate.services.etcd.backup.bbolt.pages import PAGE_BYTES
+from quorate.services.etcd.backup.bbolt.reader import DamagedDatabase, NotADatabase, open_database, read_bucket
+from quorate.services.etcd.backup.bbolt.writer import Bucket, DatabaseWriter
 
 Content = Mapping[bytes, Mapping[bytes, bytes]]
 

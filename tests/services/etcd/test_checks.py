@@ -8,18 +8,18 @@ from typing import Any
 import grpc
 import pytest
 
-from quorate.services.etcd import checks
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.encoding import bytes_field
-from quorate.services.etcd.errors import EtcdError
+from quorate.services.etcd.pipeline import validation
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
+from quorate.wire.etcd.fast_encode import bytes_field
 from tests.services.etcd.peer import Peer
 from tests.services.etcd.refusals import ANSWERS, REQUESTS, Case, nested, put, read
 
 CHECKS: dict[type, Callable[[Any], EtcdError | None]] = {
-    pb.RangeRequest: checks.check_range,
-    pb.PutRequest: checks.check_put,
-    pb.DeleteRangeRequest: checks.check_delete_range,
-    pb.TxnRequest: lambda request: checks.check_txn(request, 128),
+    pb.RangeRequest: validation.check_range,
+    pb.PutRequest: validation.check_put,
+    pb.DeleteRangeRequest: validation.check_delete_range,
+    pb.TxnRequest: lambda request: validation.check_txn(request, 128),
 }
 
 
@@ -51,14 +51,14 @@ def test_etcd_refuses_for(case: Case, etcd: Peer) -> None:
 )
 def test_orders_and_targets_that_do_not_exist(request_: pb.RangeRequest) -> None:
     """etcd 3.4 crashes; later ones say this."""
-    assert checks.check_range(request_) is EtcdError.INVALID_SORT_OPTION
+    assert validation.check_range(request_) is EtcdError.INVALID_SORT_OPTION
 
 
 def test_a_bush_of_nested_transactions_is_refused_before_it_is_looked_through() -> None:
     """40 x 40 x 40 operations: within etcd's limits, as no way down has more than 120."""
     leaves = nested([read()] * 40)
     request = pb.TxnRequest(success=[nested([leaves] * 40)] * 40)
-    assert checks.check_txn(request, 128) is EtcdError.TOO_MANY_OPS
+    assert validation.check_txn(request, 128) is EtcdError.TOO_MANY_OPS
 
 
 def test_a_transaction_of_many_puts_and_deleted_ranges() -> None:
@@ -76,19 +76,19 @@ def test_a_transaction_of_many_puts_and_deleted_ranges() -> None:
             for group in range(18)
         ]
     )
-    assert checks.check_txn(request, 128) is None
+    assert validation.check_txn(request, 128) is None
 
 
 def test_serializable_means_every_read() -> None:
     some, none = read(serializable=True), read()
-    assert checks.is_serializable(pb.TxnRequest(success=[some], failure=[some]))
-    assert not checks.is_serializable(pb.TxnRequest(success=[some, none]))
-    assert not checks.is_serializable(pb.TxnRequest(success=[some], failure=[none]))
+    assert validation.is_serializable(pb.TxnRequest(success=[some], failure=[some]))
+    assert not validation.is_serializable(pb.TxnRequest(success=[some, none]))
+    assert not validation.is_serializable(pb.TxnRequest(success=[some], failure=[none]))
 
 
 def test_comparisons_alone_are_linearizable() -> None:
     """etcd 3.4 answers them from the node's own state; here they wait for the barrier."""
-    assert not checks.is_serializable(pb.TxnRequest(compare=[pb.Compare(key=b"k", version=0)]))
+    assert not validation.is_serializable(pb.TxnRequest(compare=[pb.Compare(key=b"k", version=0)]))
 
 
 def test_encoding_of_nested_transactions_by_hand() -> None:

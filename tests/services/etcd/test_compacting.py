@@ -7,13 +7,13 @@ from functools import partial
 
 import pytest
 
-from quorate.consensus.replica import Leadership, Role
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.compacting import Compacting
-from quorate.services.etcd.errors import EtcdError
-from quorate.services.etcd.options import EtcdOptions
-from quorate.services.etcd.proposing import Proposal, Waiter
-from quorate.services.etcd.store import Store
+from quorate.consensus.api.replica import Leadership, Role
+from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.pipeline.proposer import Proposal, Waiter
+from quorate.services.etcd.rpc.auto_compaction import Compacting
+from quorate.services.etcd.store.store import Store
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
 from tests.processes.cluster import eventually
 from tests.services.etcd.auth_client import Somebody
 from tests.services.etcd.door_cluster import serving

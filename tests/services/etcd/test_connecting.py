@@ -5,8 +5,8 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.options import EtcdOptions
+from quorate.services.etcd.common.config import EtcdOptions
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.door_cluster import serving
 from tests.services.etcd.peer import Peer
 

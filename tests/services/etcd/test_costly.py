@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.services.etcd import commands
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.costly import MAX_UNDER_WAY, MAX_WAITING_OF_ONE, MIN_RATED_SHARE, VERSIONS_PER_MS
-from quorate.services.etcd.errors import EtcdError
-from quorate.services.etcd.kv import KeyCalls
-from quorate.services.etcd.store import Store
-from quorate.services.etcd.transactions import FREE_OPERATIONS, FREE_VERSIONS, MAX_COMPARED, Cost
+from quorate.services.etcd.pipeline.txn_throttle import (
+    MAX_UNDER_WAY,
+    MAX_WAITING_OF_ONE,
+    MIN_RATED_SHARE,
+    VERSIONS_PER_MS,
+)
+from quorate.services.etcd.rpc.kv import KeyCalls
+from quorate.services.etcd.store import commands
+from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.txn import FREE_OPERATIONS, FREE_VERSIONS, MAX_COMPARED, Cost
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
 from tests.services.etcd.door_stage import Client, Stage
 
 DEAREST, MODEST = Cost(1, MAX_COMPARED), Cost(1, FREE_VERSIONS + 1)

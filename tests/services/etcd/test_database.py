@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.services.etcd import commands
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.bolt.reading import open_database
-from quorate.services.etcd.bolt.writing import Bucket, DatabaseWriter
-from quorate.services.etcd.database import KEY, META, REVISION, SCHEDULED_COMPACTION, buckets
-from quorate.services.etcd.database_loading import load
-from quorate.services.etcd.store import Store
-from quorate.services.steps import finish
+from quorate.runtime.steps import finish
+from quorate.services.etcd.backup.bbolt.reader import open_database
+from quorate.services.etcd.backup.bbolt.writer import Bucket, DatabaseWriter
+from quorate.services.etcd.backup.bbolt_export import KEY, META, REVISION, SCHEDULED_COMPACTION, buckets
+from quorate.services.etcd.backup.bbolt_import import load
+from quorate.services.etcd.store import commands
+from quorate.services.etcd.store.store import Store
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.store_helpers import apply_all, command_of
 
 EVERYTHING = pb.RangeRequest(key=b"\0", range_end=b"\0")

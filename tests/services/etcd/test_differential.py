@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.differential import Difference, Run, Server, Step, shrink
 from tests.services.etcd.json_client import JsonServer
 from tests.services.etcd.peer import Peer

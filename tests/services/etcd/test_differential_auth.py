@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import pytest
 from google.protobuf.message import Message
 
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.marks import thorough
 from tests.services.etcd.differential import Server
 from tests.services.etcd.json_client import JsonServer

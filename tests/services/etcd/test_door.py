@@ -10,13 +10,13 @@ from typing import Any
 import grpc
 import pytest
 
-from quorate.net.credentials import Credentials
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.door import SWEEP_VERSIONS
-from quorate.services.etcd.errors import EtcdError
-from quorate.services.etcd.header import cluster_number, member_number
-from quorate.services.etcd.options import EtcdOptions
-from quorate.services.interface import Refused
+from quorate.net.tls.credentials import Credentials
+from quorate.services.api import Refused
+from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.response_header import cluster_number, member_number
+from quorate.services.etcd.frontend import SWEEP_VERSIONS
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
 from tests.net.grpc.test_tls import Certificates
 from tests.services.etcd.door_cluster import CLUSTER_ID, Doors, serving
 from tests.services.etcd.refusals import ANSWERS, REQUESTS, Case, nested_deeply, put, read

@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.door_cluster import Doors, serving
 from tests.services.etcd.refusals import ANSWERS, REQUESTS, delete, nested, put, read
 

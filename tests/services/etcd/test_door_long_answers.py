@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import pytest
 
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.door_cluster import DoorCluster, Doors, serving
 from tests.services.etcd.store_helpers import command_of
 

@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.consensus.replica import Leadership, Role
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.errors import EtcdError
-from quorate.services.etcd.header import HeaderWriter, cluster_number, member_number
-from quorate.services.etcd.results import Result
-from quorate.services.etcd.submissions import MAX_HELD_BYTES, PIECE_BYTES
-from quorate.services.interface import Refused
+from quorate.consensus.api.replica import Leadership, Role
+from quorate.services.api import Refused
+from quorate.services.etcd.common.response_header import HeaderWriter, cluster_number, member_number
+from quorate.services.etcd.pipeline.write_queue import MAX_HELD_BYTES, PIECE_BYTES
+from quorate.services.etcd.store.result import Result
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
 from tests.services.etcd.door_stage import TIMEOUT_MS, Expiry, Stage
 
 # --- commands ---------------------------------------------------------------------------------

@@ -7,17 +7,22 @@ from functools import partial
 import pytest
 from google.protobuf.message import Message
 
-from quorate.consensus.replica import Leadership, Role
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.auth import accounts
-from quorate.services.etcd.errors import EtcdError
-from quorate.services.etcd.long_reads import HELD_BYTES, NEW_COST, OF_A_CONNECTION, TAKE_TURNS, TURN_COST
-from quorate.services.etcd.parts import Parts
-from quorate.services.etcd.pieces import PIECE
-from quorate.services.etcd.readings import Reading
-from quorate.services.etcd.reads import ANSWERS_COST, CLIENT_TIMEOUT_MS, MAX_WAITING_BYTES, VERSIONS_PER_MS
-from quorate.services.etcd.results import Result
-from quorate.services.steps import Steps
+from quorate.consensus.api.replica import Leadership, Role
+from quorate.runtime.steps import Steps
+from quorate.services.etcd.mvcc.costs import PIECE
+from quorate.services.etcd.mvcc.response_parts import Parts
+from quorate.services.etcd.pipeline.read_queue import (
+    ANSWERS_COST,
+    CLIENT_TIMEOUT_MS,
+    MAX_WAITING_BYTES,
+    VERSIONS_PER_MS,
+)
+from quorate.services.etcd.pipeline.read_scheduler import HELD_BYTES, NEW_COST, OF_A_CONNECTION, TAKE_TURNS, TURN_COST
+from quorate.services.etcd.store import auth_store
+from quorate.services.etcd.store.pinned_read import Reading
+from quorate.services.etcd.store.result import Result
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
 from tests.services.etcd.door_stage import TIMEOUT_MS, Client, Stage
 from tests.services.etcd.store_helpers import put
 
@@ -297,16 +302,16 @@ def test_who_loses_a_right_while_a_read_waits_for_its_client_reads_nothing() -> 
         assert stage.accounts.apply(which + request.SerializeToString()) is None
 
     for name in ("root", "ann"):
-        change(accounts.ADD_USER, pb.AuthUserAddRequest(name=name, hashedPassword="cm9vdA=="))
-        change(accounts.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role="root"))
-    change(accounts.ENABLE, pb.AuthEnableRequest())
+        change(auth_store.ADD_USER, pb.AuthUserAddRequest(name=name, hashedPassword="cm9vdA=="))
+        change(auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role="root"))
+    change(auth_store.ENABLE, pb.AuthEnableRequest())
     first, short, gone = (stage.read_long(cost, serializable=True, who="ann") for cost in (2 * TURN_COST, 100, 100))
     short.reads = gone.reads = False
     while stage.turns:
         stage.turn()
     assert (bool(first.told), short.told, gone.told) == (True, [], [])
     gone.is_over = True
-    change(accounts.REVOKE_ROLE, pb.AuthUserRevokeRoleRequest(name="ann", role="root"))
+    change(auth_store.REVOKE_ROLE, pb.AuthUserRevokeRoleRequest(name="ann", role="root"))
     short.reads = True
     assert short.resume is not None
     short.resume(short)
@@ -390,9 +395,9 @@ def test_queued_anonymous_read_fails_if_authentication_is_enabled_before_it_runs
     stage = Stage()
     client = stage.read_long(3 * TURN_COST, serializable=True)
     for which, request in [
-        (accounts.ADD_USER, pb.AuthUserAddRequest(name="root", hashedPassword="cm9vdA==")),
-        (accounts.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
-        (accounts.ENABLE, pb.AuthEnableRequest()),
+        (auth_store.ADD_USER, pb.AuthUserAddRequest(name="root", hashedPassword="cm9vdA==")),
+        (auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
+        (auth_store.ENABLE, pb.AuthEnableRequest()),
     ]:
         assert stage.accounts.apply(which + request.SerializeToString()) is None
     while stage.turns:

@@ -12,9 +12,9 @@ from typing import Any
 import grpc
 import pytest
 
-from quorate.services.etcd import elections
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.inner_calls import InnerClient
+from quorate.services.etcd.rpc import lock_election
+from quorate.services.etcd.rpc.local_client import InnerClient
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.garbage import alive, without_collector
 from tests.processes.cluster import eventually
 from tests.services.etcd.door_cluster import Doors, serving
@@ -113,7 +113,7 @@ def test_the_end_of_a_lease_gives_the_lock_to_the_next_and_fails_who_waits_under
     for lease in (leases[1], leases[0]):
         doors.ask(REVOKE, pb.LeaseRevokeRequest(ID=lease), pb.LeaseRevokeResponse)
     assert third.result().key == b"mutex/%x" % leases[2]
-    assert said(second.result) == ("UNKNOWN", elections.SESSION_EXPIRED)
+    assert said(second.result) == ("UNKNOWN", lock_election.SESSION_EXPIRED)
 
 
 def campaign(doors: Doors, value: bytes) -> grpc.Future[pb.CampaignResponse]:

@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.processes.cluster import eventually
 from tests.services.etcd.peer import Peer, etcdctl
 from tests.services.etcd.sessions import Running, Session, begin, compare

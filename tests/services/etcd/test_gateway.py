@@ -14,13 +14,13 @@ from typing import Any
 import grpc
 import pytest
 
-from quorate.certificates import Authority
-from quorate.net.credentials import Credentials
-from quorate.net.grpc.tls import server_context
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.net.grpc.alpn import server_context
+from quorate.net.tls.credentials import Credentials
+from quorate.security.ca import Authority
+from quorate.services.etcd.common.config import EtcdOptions
 from quorate.services.etcd.gateway.call import HttpCall
 from quorate.services.etcd.gateway.gateway import SHORT_BYTES
-from quorate.services.etcd.options import EtcdOptions
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.garbage import alive, without_collector
 from tests.processes.cluster import eventually
 from tests.services.etcd.differential import REVISIONS

@@ -12,17 +12,18 @@ import grpc
 import pytest
 from google.protobuf import json_format
 
-from quorate.net.grpc.chunked import CHUNK_BYTES, ChunkedMessage
+from quorate.net.grpc.chunked_message import CHUNK_BYTES, ChunkedMessage
 from quorate.net.grpc.status import GrpcError
-from quorate.services.etcd import commands, parts
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.errors import EtcdError
+from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.gateway.json_encode import MessageWindow, write
 from quorate.services.etcd.gateway.routes import make_routes
-from quorate.services.etcd.gateway.writing import MessageWindow, write
-from quorate.services.etcd.options import EtcdOptions
-from quorate.services.etcd.readings import Reading
-from quorate.services.etcd.store import Store
-from quorate.services.etcd.watching import masses, watches
+from quorate.services.etcd.mvcc import response_parts
+from quorate.services.etcd.store import commands
+from quorate.services.etcd.store.pinned_read import Reading
+from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.watch import bulk_fanout, manager
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
 from tests.services.etcd import watch_bench
 from tests.services.etcd.door_cluster import DoorCluster, Doors, serving
 from tests.services.etcd.door_stage import Client, Stage
@@ -56,10 +57,10 @@ def test_deferred_encoding_equals_immediate_encoding(seed: int, monkeypatch: pyt
         pb.RangeRequest(**ALL, sort_target=pb.RangeRequest.MOD, sort_order=pb.RangeRequest.DESCEND, limit=300),
     ]
     txn = pb.TxnRequest(success=[READ_ALL, *(pb.RequestOp(request_range=request) for request in ranges)])
-    monkeypatch.setattr(parts, "ENCODED_BYTES", 1 << 40)
+    monkeypatch.setattr(response_parts, "ENCODED_BYTES", 1 << 40)
     expected = store.txn(txn).finish().body
 
-    monkeypatch.setattr(parts, "ENCODED_BYTES", chance.choice([-1, 5_000]))
+    monkeypatch.setattr(response_parts, "ENCODED_BYTES", chance.choice([-1, 5_000]))
     for_grpc, for_json = message_of(store.txn(txn)), message_of(store.txn(txn))
     assert for_grpc.size_bytes == len(expected) > 10 * for_grpc.held_bytes
     store.apply([command_of(pb.DeleteRangeRequest(**ALL))], 1)
@@ -189,8 +190,8 @@ def test_a_watch_receives_a_large_deletion_and_then_continues(doors: Doors, coun
 def test_an_unread_watch_response_holds_only_references_and_is_aborted_after_compactions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(watches, "BYTES_AT_ONCE", 0)
-    monkeypatch.setattr(masses, "ENCODED_BYTES", 0)
+    monkeypatch.setattr(manager, "BYTES_AT_ONCE", 0)
+    monkeypatch.setattr(bulk_fanout, "ENCODED_BYTES", 0)
     with watch_bench.bench() as bench:
         bench.apply(*(watch_bench.put(b"k%d" % number, VALUE) for number in range(3)))
         client, messages = bench.open(), list[ChunkedMessage]()

@@ -15,8 +15,8 @@ from functools import partial
 import grpc
 import pytest
 
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.leases import keepalive
+from quorate.services.etcd.lease import keepalive
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.processes.cluster import eventually
 from tests.services.etcd.door_cluster import DoorCluster, Doors, serving
 

@@ -7,20 +7,19 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate.consensus.replica import Leadership, Role
-from quorate.net.grpc.calls import StreamHandler
+from quorate.consensus.api.replica import Leadership, Role
+from quorate.net.grpc.api import StreamHandler
 from quorate.net.grpc.status import Code
-from quorate.net.principal import Principal, Proof
-from quorate.services.etcd import commands
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.auth import accounts
-from quorate.services.etcd.errors import EtcdError
-from quorate.services.etcd.header import HeaderWriter
-from quorate.services.etcd.leases import LeaseKeeper, keepalive, keeper
-from quorate.services.etcd.leases.keeper import LeaseList
-from quorate.services.etcd.leases.remaining import Question
-from quorate.services.etcd.store import Store
-from quorate.services.keepalive import clock, touches
+from quorate.security.principal import Principal, Proof
+from quorate.services.common import expiry_queue, keepalive_batches
+from quorate.services.etcd.common.response_header import HeaderWriter
+from quorate.services.etcd.lease import LeaseKeeper, keepalive, lessor
+from quorate.services.etcd.lease.lessor import LeaseList
+from quorate.services.etcd.lease.time_to_live import Question
+from quorate.services.etcd.store import auth_store, commands
+from quorate.services.etcd.store.store import Store
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
 from tests.services.etcd.door_stage import Stage
 from tests.services.etcd.recording import RecordedCall
 from tests.services.etcd.store_helpers import callers_of
@@ -73,8 +72,8 @@ class CountingList(LeaseList):
 
 
 def test_the_list_of_leases_is_written_in_pieces_and_once_for_all_who_ask(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keeper, "PIECE", 10)
-    monkeypatch.setattr(keeper, "LeaseList", CountingList)
+    monkeypatch.setattr(lessor, "PIECE", 10)
+    monkeypatch.setattr(lessor, "LeaseList", CountingList)
 
     async def run() -> None:
         bench = Bench()
@@ -126,7 +125,7 @@ async def turns(count: int, measure: Callable[[], int]) -> list[int]:
 
 
 def test_a_new_leader_begins_the_time_of_so_many_leases_in_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keeper, "STARTED_AT_ONCE", 10)
+    monkeypatch.setattr(lessor, "STARTED_AT_ONCE", 10)
 
     async def run() -> None:
         bench = Bench()
@@ -144,8 +143,8 @@ def test_a_new_leader_begins_the_time_of_so_many_leases_in_a_turn(monkeypatch: p
 
 
 def test_expiries_are_proposed_in_portions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keeper, "EXPIRIES_PER_TICK", 10)
-    monkeypatch.setattr(clock, "MAX_LOOKS", 15)
+    monkeypatch.setattr(lessor, "EXPIRIES_PER_TICK", 10)
+    monkeypatch.setattr(expiry_queue, "MAX_LOOKS", 15)
 
     async def run() -> None:
         bench = Bench()
@@ -211,14 +210,14 @@ def test_a_follower_asks_once_in_a_round_trip_and_again_where_a_note_is_lost() -
             calls.append(bench.keep_alive(lease)[0])
             await asyncio.sleep(0)
             await asyncio.sleep(0)
-        assert [touches.decode(note) for note in bench.notes] == [(1, (1,))]
-        bench.keeper.told(1, touches.encode_confirmed(1, []))
+        assert [keepalive_batches.decode(note) for note in bench.notes] == [(1, (1,))]
+        bench.keeper.told(1, keepalive_batches.encode_confirmed(1, []))
         await asyncio.sleep(0)
-        assert touches.decode(bench.notes[-1]) == (2, tuple(range(2, 11)))
+        assert keepalive_batches.decode(bench.notes[-1]) == (2, tuple(range(2, 11)))
         # That one is lost.
         bench.keeper.tick(bench.stage.time_ms + 50)
-        assert touches.decode(bench.notes[-1]) == (3, tuple(range(2, 11)))
-        bench.keeper.told(1, touches.encode_confirmed(3, []))
+        assert keepalive_batches.decode(bench.notes[-1]) == (3, tuple(range(2, 11)))
+        bench.keeper.told(1, keepalive_batches.encode_confirmed(3, []))
         assert [len(call.sent) for call in calls] == [1] * 10
         assert len(bench.notes) == 3
 
@@ -230,10 +229,10 @@ def test_keep_alive_permission_is_checked_again_when_a_lagging_node_learns_of_th
         bench = Bench(leads=False)
         store = bench.store
         for which, request in [
-            (accounts.ADD_USER, pb.AuthUserAddRequest(name="root", hashedPassword="cm9vdA==")),
-            (accounts.ADD_USER, pb.AuthUserAddRequest(name="ann", hashedPassword="cm9vdA==")),
-            (accounts.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
-            (accounts.ENABLE, pb.AuthEnableRequest()),
+            (auth_store.ADD_USER, pb.AuthUserAddRequest(name="root", hashedPassword="cm9vdA==")),
+            (auth_store.ADD_USER, pb.AuthUserAddRequest(name="ann", hashedPassword="cm9vdA==")),
+            (auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
+            (auth_store.ENABLE, pb.AuthEnableRequest()),
         ]:
             assert store.accounts.apply(which + request.SerializeToString()) is None
         call = RecordedCall()

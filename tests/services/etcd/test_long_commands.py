@@ -8,11 +8,10 @@ from typing import Any
 
 import pytest
 
-from quorate.services.etcd import commands
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.auth import accounts
-from quorate.services.etcd.errors import EtcdError
-from quorate.services.etcd.store import APPLIED_AT_ONCE, MAX_ALARMS, OPERATION_COST, Store
+from quorate.services.etcd.store import auth_store, commands
+from quorate.services.etcd.store.store import APPLIED_AT_ONCE, MAX_ALARMS, OPERATION_COST, Store
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
 from tests.services.etcd.store_helpers import apply, apply_all, command_of, put, read, response_of, sweep
 
 KEYS = 50
@@ -116,10 +115,10 @@ def test_many_changes_of_large_roles_take_several_calls() -> None:
     def grant(number: int) -> bytes:
         permission = pb.Permission(key=b"k%04d" % number, range_end=bytes([255]) * 2_000)
         request = pb.AuthRoleGrantPermissionRequest(name="r", perm=permission)
-        return commands.ACCOUNTS + accounts.GRANT_PERMISSION + request.SerializeToString()
+        return commands.ACCOUNTS + auth_store.GRANT_PERMISSION + request.SerializeToString()
 
     store = Store()
-    add = commands.ACCOUNTS + accounts.ADD_ROLE + pb.AuthRoleAddRequest(name="r").SerializeToString()
+    add = commands.ACCOUNTS + auth_store.ADD_ROLE + pb.AuthRoleAddRequest(name="r").SerializeToString()
     apply_all(store, [add, *map(grant, range(1_000))])
     assert len(store.apply([*map(grant, range(100))], 1)) < 10
 

@@ -11,9 +11,9 @@ import grpc
 import pytest
 from click.testing import CliRunner
 
-from quorate.cli.etcd_file import load_etcd_file
 from quorate.cli.main import main
-from quorate.services.etcd import etcd_pb2 as pb
+from quorate.cli.ops.etcd_snapshot import load_etcd_file
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.processes.cluster import eventually
 from tests.services.etcd.peer import Etcd, Peer, Quorate, environment, etcdctl, running_etcdctl
 from tests.support.fixtures.client_servers import etcd_35

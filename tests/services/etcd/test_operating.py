@@ -10,11 +10,11 @@ import grpc
 import msgspec
 import pytest
 
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.auth.gate import ONLY_OPERATORS
-from quorate.services.etcd.cluster_calls import MOVE_IT
-from quorate.services.etcd.errors import EtcdError
-from quorate.services.interface import NotDone, WhyNot
+from quorate.services.api import NotDone, WhyNot
+from quorate.services.etcd.rpc.auth_interceptor import ONLY_OPERATORS
+from quorate.services.etcd.rpc.cluster import MOVE_IT
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
 from tests.services.etcd.door_cluster import Doors, serving
 
 CLUSTER, MAINTENANCE = "/etcdserverpb.Cluster/Member", "/etcdserverpb.Maintenance/"

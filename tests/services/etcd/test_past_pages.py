@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from quorate.services import sorted_keys
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.store import Store
+from quorate.services.common import sorted_keys
+from quorate.services.etcd.store.store import Store
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.store_helpers import apply, put, read, response_of, sweep
 
 DESCEND = pb.RangeRequest.DESCEND

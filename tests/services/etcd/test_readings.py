@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.pieces import PIECE
-from quorate.services.etcd.readings import Reading
-from quorate.services.etcd.store import Store
-from quorate.services.steps import finish, sort_keys
+from quorate.runtime.steps import finish, sort_keys
+from quorate.services.etcd.mvcc.costs import PIECE
+from quorate.services.etcd.store.pinned_read import Reading
+from quorate.services.etcd.store.store import Store
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.store_helpers import apply, command_of, put, response_of, sweep
 
 ALL: dict[str, Any] = {"key": b"k", "range_end": b"l"}

@@ -10,14 +10,14 @@ from google.protobuf.message import Message
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.services.etcd import commands
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.encoding import bytes_field, read_two_fields, varint
-from quorate.services.etcd.errors import EtcdError
-from quorate.services.etcd.kv import KeyCalls
-from quorate.services.etcd.store import Compacted, Store
-from quorate.services.etcd.transactions import is_read_only
-from quorate.services.etcd.versions import Version, encode_key_value
+from quorate.services.etcd.mvcc.key_value import Version, encode_key_value
+from quorate.services.etcd.rpc.kv import KeyCalls
+from quorate.services.etcd.store import commands
+from quorate.services.etcd.store.store import Compacted, Store
+from quorate.services.etcd.store.txn import is_read_only
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
+from quorate.wire.etcd.fast_encode import bytes_field, read_two_fields, varint
 from tests.services.etcd.door_stage import Stage
 from tests.services.etcd.recording import RecordedCall
 from tests.services.etcd.store_helpers import (
@@ -271,7 +271,7 @@ def test_a_compare_of_a_range_must_hold_for_each_key_and_for_an_absent_one(store
 def test_compares_that_look_at_more_than_anybody_should_wait_for_are_refused(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.services.etcd.transactions.MAX_COMPARED", 5)
+    monkeypatch.setattr("quorate.services.etcd.store.txn.MAX_COMPARED", 5)
     for key in (b"a", b"b", b"c"):
         put(store, key, bytes(1024))
     is_there = compare(b"a", b"z", target=pb.Compare.VERSION, result=pb.Compare.GREATER)
@@ -293,7 +293,7 @@ def test_compares_that_look_at_more_than_anybody_should_wait_for_are_refused(
 def large_range(store: Store, monkeypatch: pytest.MonkeyPatch) -> pb.Compare:
     """Return a compare that holds for 20 keys, which is too many to compare without a pause."""
     for name, value in {"MAX_COMPARED": 5, "COMPARED_PER_STEP": 3, "MAX_COMPARED_IN_STEPS": 70}.items():
-        monkeypatch.setattr(f"quorate.services.etcd.transactions.{name}", value)
+        monkeypatch.setattr(f"quorate.services.etcd.store.txn.{name}", value)
     store.common_format = 4
     for number in range(20):
         put(store, b"k%02d" % number, b"old")

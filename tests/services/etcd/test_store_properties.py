@@ -20,13 +20,15 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from quorate.services import sorted_keys
-from quorate.services.etcd import commands, history, reading, views
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.readings import Reading
-from quorate.services.etcd.snapshot import SnapshotWriter
-from quorate.services.etcd.store import Compacted, Store
-from quorate.services.steps import finish
+from quorate.runtime.steps import finish
+from quorate.services.common import sorted_keys
+from quorate.services.etcd.mvcc import range as mvcc_range
+from quorate.services.etcd.mvcc import read_view, revision_log
+from quorate.services.etcd.store import commands
+from quorate.services.etcd.store.pinned_read import Reading
+from quorate.services.etcd.store.snapshot import SnapshotWriter
+from quorate.services.etcd.store.store import Compacted, Store
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.store_helpers import RESPONSES, apply_all, command_of, response_of
 from tests.services.etcd.store_model import Model, Refusal
 
@@ -344,11 +346,11 @@ class StoreMachine(RuleBasedStateMachine):
 @pytest.mark.parametrize(("chunk", "examples"), [(1024, 20), (4, 80)])
 def test_store_and_model_agree(monkeypatch: pytest.MonkeyPatch, chunk: int, examples: int) -> None:
     """With small chunks too, so that a few keys and versions are many chunks."""
-    monkeypatch.setattr(history, "_MAX_CHUNK", chunk)
+    monkeypatch.setattr(revision_log, "_MAX_CHUNK", chunk)
     monkeypatch.setattr(sorted_keys, "_MAX_CHUNK", chunk)
     monkeypatch.setattr(sorted_keys, "_SMALL_CHUNK", chunk // 4)
-    monkeypatch.setattr(views, "PIECE", 2)
-    monkeypatch.setattr(reading, "PIECE", 2)
+    monkeypatch.setattr(read_view, "PIECE", 2)
+    monkeypatch.setattr(mvcc_range, "PIECE", 2)
     run_state_machine_as_test(
         StoreMachine, settings=settings(max_examples=examples, stateful_step_count=50, deadline=None)
     )

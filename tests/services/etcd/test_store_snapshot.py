@@ -8,10 +8,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from quorate.formats import UnknownFormat
-from quorate.services.etcd import commands
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.store import Store
+from quorate.runtime.format_version import UnknownFormat
+from quorate.services.etcd.store import commands
+from quorate.services.etcd.store.store import Store
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.store_helpers import apply, put, sweep
 
 PACK = msgspec.msgpack.encode

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from quorate.net.grpc.calls import Streaming
+from quorate.net.grpc.api import Streaming
 from quorate.net.grpc.status import Code
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.coroutines import Failed
-from quorate.services.etcd.inner_calls import WATCH, InnerClient
-from quorate.services.etcd.watching import masses, memory
-from quorate.services.etcd.watching.groups import Watch
+from quorate.services.etcd.pipeline.async_handlers import Failed
+from quorate.services.etcd.rpc.local_client import WATCH, InnerClient
+from quorate.services.etcd.watch import bulk_fanout, memory_quota
+from quorate.services.etcd.watch.watcher_group import Watch
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.recording import RecordedCall
 from tests.services.etcd.watch_bench import Bench, compact, delete, events_of, put, puts_in_one_txn
 from tests.services.etcd.watch_bench import bench as open_bench
@@ -221,8 +221,8 @@ def test_what_is_no_request_ends_the_call_and_what_is_unknown_is_passed_over(ben
 
 
 def test_a_node_holds_so_many_watches_of_a_connection_and_of_all(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory, "CONNECTION_BYTES", 10_000)
-    monkeypatch.setattr(memory, "NODE_BYTES", 15_000)
+    monkeypatch.setattr(memory_quota, "CONNECTION_BYTES", 10_000)
+    monkeypatch.setattr(memory_quota, "NODE_BYTES", 15_000)
     first, second = bench.open(), bench.open("elsewhere")
     first.create(bytes(4_000))
     first.create(bytes(4_000))
@@ -334,8 +334,8 @@ def test_the_end_of_the_watch_that_lagged_lets_progress_be_answered(bench: Bench
 
 
 def test_the_end_of_a_watch_that_was_given_up_lets_progress_be_answered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(masses, "ENCODED_BYTES", 1_000)
-    monkeypatch.setattr(masses, "MAX_BODY_BYTES", 1_000)
+    monkeypatch.setattr(bulk_fanout, "ENCODED_BYTES", 1_000)
+    monkeypatch.setattr(bulk_fanout, "MAX_BODY_BYTES", 1_000)
     with open_bench(watch_step=50) as bench:
         bench.apply(puts_in_one_txn(*((b"%d" % number, b"") for number in range(2_000))))
         client = bench.open()
@@ -352,7 +352,7 @@ def test_the_end_of_a_watch_that_was_given_up_lets_progress_be_answered(monkeypa
 
 def test_a_server_that_may_not_watch_for_its_client_says_so(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever waited for a lock asked again without pause, as after a compaction."""
-    monkeypatch.setattr(memory, "CONNECTION_BYTES", memory.STREAM_BYTES)
+    monkeypatch.setattr(memory_quota, "CONNECTION_BYTES", memory_quota.STREAM_BYTES)
     bench.apply(put(b"a"), put(b"a"), compact(3))
 
     async def follow(start_revision: int) -> None:

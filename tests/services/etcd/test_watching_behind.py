@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.watching import masses, watches
-from quorate.services.etcd.watching.groups import Watch
-from quorate.services.etcd.watching.laggards import common_start
+from quorate.services.etcd.watch import bulk_fanout, manager
+from quorate.services.etcd.watch.unsynced_groups import common_start
+from quorate.services.etcd.watch.watcher_group import Watch
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.watch_bench import Bench, Client, compact, creation, delete, events_of, put, puts_in_one_txn
 from tests.services.etcd.watch_bench import bench as open_bench
 
@@ -223,16 +223,16 @@ def test_a_change_that_very_many_watch_is_told_to_some_of_them_in_a_turn() -> No
 def test_a_revision_that_is_too_large_for_one_response_ends_the_watch_with_a_reason(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watches, "BYTES_AT_ONCE", 1_500_000)
-    monkeypatch.setattr(masses, "ENCODED_BYTES", 1_500_000)
-    monkeypatch.setattr(masses, "MAX_BODY_BYTES", 1_500_000)
+    monkeypatch.setattr(manager, "BYTES_AT_ONCE", 1_500_000)
+    monkeypatch.setattr(bulk_fanout, "ENCODED_BYTES", 1_500_000)
+    monkeypatch.setattr(bulk_fanout, "MAX_BODY_BYTES", 1_500_000)
     client, other = bench.open(), bench.open()
     client.create(b"a", range_end=b"z")
     other.create(b"b")
     bench.apply(puts_in_one_txn(*((b"%c" % letter, bytes(1 << 20)) for letter in b"abc")))
     _, canceled = client.responses()
     assert (canceled.canceled, canceled.watch_id, canceled.compact_revision) == (True, 0, 0)
-    assert canceled.cancel_reason == watches.TOO_LARGE
+    assert canceled.cancel_reason == manager.TOO_LARGE
     assert len(other.events()) == 1
     assert bench.watching.count() == 1
 

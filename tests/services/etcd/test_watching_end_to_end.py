@@ -10,9 +10,9 @@ from collections.abc import Iterator
 import grpc
 import pytest
 
-from quorate.net.grpc.client import Channel
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.options import EtcdOptions
+from quorate.net.grpc.client.channel import Channel
+from quorate.services.etcd.common.config import EtcdOptions
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.door_cluster import Doors, serving
 from tests.services.etcd.watch_bench import creation, events_of
 

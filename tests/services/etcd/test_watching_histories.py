@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.watching import groups, masses, news, telling, watches
-from quorate.services.etcd.watching.index import NO_END, SINGLE
+from quorate.services.etcd.watch import bulk_fanout, event_batch, manager, sender, watcher_group
+from quorate.services.etcd.watch.range_index import NO_END, SINGLE
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.test_watching_index import contains
 from tests.services.etcd.watch_bench import Bench, Client, compact, delete, put, puts_in_one_txn
 from tests.services.etcd.watch_bench import bench as open_bench
@@ -212,14 +212,14 @@ def test_each_watch_hears_its_slice_of_the_history_once_and_in_order(
     pacing = {"watch_step": 2, "watch_turn_bytes": 100, "watch_response_bytes": 40, "watch_rounds": 2}
     with open_bench(**pacing) as bench, pytest.MonkeyPatch.context() as small:
         # So small that steps of catching up, and pauses of readers, come about with few writes.
-        small.setattr(telling, "LOW_WATER_BYTES", 50)
+        small.setattr(sender, "LOW_WATER_BYTES", 50)
         # And as small is what many turns tell.
-        small.setattr(news, "HEAVY_STEPS", heavy_steps)
-        small.setattr(watches, "STEPS_AT_ONCE", heavy_steps)
-        small.setattr(masses, "GATHERED_STEPS", 1)
-        small.setattr(masses, "ENCODED_BYTES", 15 * heavy_steps)
-        small.setattr(masses, "PART_EVENTS", 2)
-        small.setattr(groups, "MOVED_AT_ONCE", 1)
+        small.setattr(event_batch, "HEAVY_STEPS", heavy_steps)
+        small.setattr(manager, "STEPS_AT_ONCE", heavy_steps)
+        small.setattr(bulk_fanout, "GATHERED_STEPS", 1)
+        small.setattr(bulk_fanout, "ENCODED_BYTES", 15 * heavy_steps)
+        small.setattr(bulk_fanout, "PART_EVENTS", 2)
+        small.setattr(watcher_group, "MOVED_AT_ONCE", 1)
         run = Run(bench)
         run.watch(0, (b"b", b"c"), None, deletes=True)
         run.watch(0, (b"\0", NO_END), None, deletes=True)

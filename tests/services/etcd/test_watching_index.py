@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.services.etcd.watching.index import NO_END, SINGLE, RangeIndex, prefix_end
+from quorate.services.etcd.watch.range_index import NO_END, SINGLE, RangeIndex, prefix_end
 
 KEYS = st.text("ab\xff", min_size=1, max_size=4).map(lambda text: text.encode("latin-1"))
 ENDS = st.one_of(st.just(SINGLE), st.just(NO_END), KEYS)

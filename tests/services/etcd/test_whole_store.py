@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd import maintenance
-from quorate.services.etcd.errors import EtcdError
-from quorate.services.etcd.header import HeaderWriter
-from quorate.services.etcd.maintenance import MAX_EXPORTS, Maintenance
-from quorate.services.etcd.store import Store
+from quorate.services.etcd.common.response_header import HeaderWriter
+from quorate.services.etcd.rpc import maintenance
+from quorate.services.etcd.rpc.maintenance import MAX_EXPORTS, Maintenance
+from quorate.services.etcd.store.store import Store
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
 from tests.services.etcd.door_stage import Stage
 from tests.services.etcd.recording import RecordedCall
 from tests.services.etcd.store_helpers import put

@@ -10,15 +10,15 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from quorate.services.etcd import commands
-from quorate.services.etcd import etcd_pb2 as pb
-from quorate.services.etcd.header import HeaderWriter
-from quorate.services.etcd.options import EtcdOptions
-from quorate.services.etcd.results import Result
-from quorate.services.etcd.store import Store
-from quorate.services.etcd.versions import Version
-from quorate.services.etcd.watching import Watching
-from quorate.services.etcd.watching.stream import WatchStream
+from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.response_header import HeaderWriter
+from quorate.services.etcd.mvcc.key_value import Version
+from quorate.services.etcd.store import commands
+from quorate.services.etcd.store.result import Result
+from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.watch import Watching
+from quorate.services.etcd.watch.stream import WatchStream
+from quorate.wire.etcd import etcd_pb2 as pb
 from tests.services.etcd.recording import RecordedCall
 from tests.services.etcd.store_helpers import callers_of
 

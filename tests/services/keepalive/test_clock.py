@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.services.keepalive.clock import KeepAliveClock
+from quorate.services.common.expiry_queue import KeepAliveClock
 
 
 def test_an_id_is_due_after_its_timeout_and_named_once() -> None:

@@ -5,7 +5,14 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.services.keepalive.touches import Confirmed, Touched, Touches, decode, encode_confirmed, encode_touched
+from quorate.services.common.keepalive_batches import (
+    Confirmed,
+    Touched,
+    Touches,
+    decode,
+    encode_confirmed,
+    encode_touched,
+)
 
 IDS = st.lists(st.integers(-(2**63), 2**63 - 1), max_size=20)
 

@@ -9,16 +9,16 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import quorate
-from quorate.objects.code import Code
-from quorate.objects.messages import ObjectName, Send
-from quorate.services.interface import DoorConfig
-from quorate.services.objects.door import ObjectsDoor
-from quorate.services.objects.outcome import Outcome
-from quorate.services.objects.quota import OpaqueKeyLimits
+from quorate.objects.model.loader import Code
+from quorate.objects.protocol.messages import ObjectName, Send
+from quorate.services.api import DoorConfig
+from quorate.services.objects.execution.quota import OpaqueKeyLimits
+from quorate.services.objects.execution.result import Outcome
+from quorate.services.objects.frontend import ObjectsDoor
 from quorate.services.objects.service import make_service
-from quorate.simulation.cluster import ClusterSettings, SimulatedCluster
-from quorate.simulation.scheduler import Simulation
-from quorate.simulation.workload_objects.process import LIMIT_S, Pace, current_process, simulated_worker
+from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.workloads.objects.worker_process import LIMIT_S, Pace, current_process, simulated_worker
 
 T = TypeVar("T")
 APPLES, PEARS = ObjectName("cell", "apples"), ObjectName("cell", "pears")

@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate.services.interface import Freshness, Level
-from quorate.simulation.cluster import host_of
-from quorate.simulation.diagram_text import render_text
-from quorate.simulation.trace import Trace
+from quorate.services.api import Freshness, Level
+from quorate.simulation.harness.cluster import host_of
+from quorate.simulation.tracing.diagram_text import render_text
+from quorate.simulation.tracing.trace import Trace
 from tests.services.objects.stage import APPLES, Cluster
 from tests.support.paths import DOCS
 

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from quorate.services.objects.deadlines import Deadlines
+from quorate.services.objects.execution.deadlines import Deadlines
 
 
 def test_who_is_late_is_told_so_until_they_are_removed() -> None:

@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.objects.messages import Later
-from quorate.services.objects import store as store_module
-from quorate.services.objects.commands import Commit, Sweep, Task
-from quorate.services.objects.store import NotTaken, Store, Why
+from quorate.objects.protocol.messages import Later
+from quorate.services.objects.store import store as store_module
+from quorate.services.objects.store.commands import Commit, Sweep, Task
+from quorate.services.objects.store.store import NotTaken, Store, Why
 from tests.services.objects.test_store import APPLES, NOW_MS, PEARS, apply, new_store, restored
 
 DELETE_APPLES = Commit((), ((APPLES, None),), deleted=(APPLES,))

@@ -11,16 +11,16 @@ from functools import partial
 
 import pytest
 
-from quorate.objects.kinds import kind_of
-from quorate.objects.messages import ObjectName
-from quorate.services.interface import Freshness, Level
-from quorate.services.objects import runs
-from quorate.services.objects.asking import MAX_UNDER_WAY_BYTES
-from quorate.services.objects.notes import Ask, Note, Post
-from quorate.services.objects.outcome import Outcome
-from quorate.services.objects.store import DAY_MS
-from quorate.services.objects.tasks import MAX_OUTSIDE
-from quorate.simulation.cluster import host_of
+from quorate.objects.model.reflection import kind_of
+from quorate.objects.protocol.messages import ObjectName
+from quorate.services.api import Freshness, Level
+from quorate.services.objects.execution import transactions
+from quorate.services.objects.execution.leader_forwarder import MAX_UNDER_WAY_BYTES
+from quorate.services.objects.execution.messages import Ask, Note, Post
+from quorate.services.objects.execution.result import Outcome
+from quorate.services.objects.execution.task_scheduler import MAX_OUTSIDE
+from quorate.services.objects.store.store import DAY_MS
+from quorate.simulation.harness.cluster import host_of
 from tests.services.objects.stage import APPLES, PEARS, Cell, Cluster
 
 
@@ -323,7 +323,7 @@ def test_a_task_waits_for_a_node_that_has_its_method(cluster: Cluster, monkeypat
 
 def test_a_transaction_that_reads_too_much_is_refused(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.add(0, APPLES, 5)
-    monkeypatch.setattr(runs, "MAX_READ_BYTES", 1)
+    monkeypatch.setattr(transactions, "MAX_READ_BYTES", 1)
     refused = cluster.move(0, "apples", "pears", 1).problem
     assert refused is not None and refused.code == "too_large"
 

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
-from quorate.objects.messages import ObjectName
-from quorate.services.objects.foresight import Foresight
+from quorate.objects.protocol.messages import ObjectName
+from quorate.services.objects.execution.prefetch import Foresight
 
 
 def test_what_one_transaction_read_the_next_is_given_by_its_own_arguments() -> None:

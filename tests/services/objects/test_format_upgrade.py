@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.node.roster import Roster
-from quorate.objects.messages import ObjectName
-from quorate.services.objects.commands import object_key
-from quorate.storage.identity import Identity
+from quorate.node.membership.peer_admission import Roster
+from quorate.objects.protocol.messages import ObjectName
+from quorate.services.objects.store.commands import object_key
+from quorate.storage.datadir.metadata import Identity
 from tests.services.objects.stage import APPLES, Cell, Cluster, move
 from tests.services.objects.test_idempotency import UUID, error_of, sleep
 

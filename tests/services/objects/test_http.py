@@ -15,9 +15,9 @@ from urllib.parse import urlsplit
 import pytest
 
 import quorate
-from quorate.objects.kinds import MAX_STATE_BYTES
-from quorate.objects.requests import make_request_id
-from quorate.services.objects.door import ObjectsDoor
+from quorate.objects.model.reflection import MAX_STATE_BYTES
+from quorate.objects.protocol.request_id import make_request_id
+from quorate.services.objects.frontend import ObjectsDoor
 
 
 class Empty(quorate.ObjectError):

@@ -11,12 +11,12 @@ from random import Random
 import msgspec
 import pytest
 
-from quorate.objects.requests import born_ms
-from quorate.services.objects.commands import Commit, Sweep, answer_key
-from quorate.services.objects.outcome import Outcome
-from quorate.services.objects.quota import OpaqueKeyLimits
-from quorate.services.objects.store import DAY_MS, KEPT_MS, Store
-from quorate.services.objects.task_index import task_key
+from quorate.objects.protocol.request_id import born_ms
+from quorate.services.objects.execution.quota import OpaqueKeyLimits
+from quorate.services.objects.execution.result import Outcome
+from quorate.services.objects.store.commands import Commit, Sweep, answer_key
+from quorate.services.objects.store.store import DAY_MS, KEPT_MS, Store
+from quorate.services.objects.store.task_index import task_key
 from tests.services.objects import test_store
 from tests.services.objects.stage import APPLES, PEARS, Cluster
 from tests.services.objects.test_store import NOW_MS, apply, new_store, request, restored

@@ -6,10 +6,10 @@ import asyncio
 import json
 
 from quorate.net.http1.client import HttpClient
-from quorate.objects.messages import ObjectName
-from quorate.services.interface import DoorConfig
+from quorate.objects.protocol.messages import ObjectName
+from quorate.services.api import DoorConfig
 from quorate.services.objects.http import LISTS_AT_ONCE, LOOKED_AT_ONCE, HttpFront
-from quorate.simulation.cluster import host_of
+from quorate.simulation.harness.cluster import host_of
 from tests.services.objects.stage import Cluster
 
 

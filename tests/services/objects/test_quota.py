@@ -7,11 +7,11 @@ import json
 import msgspec
 import pytest
 
-from quorate.objects.messages import Later, ObjectName
-from quorate.services.objects.commands import Commit, Task
-from quorate.services.objects.quota import Quota
-from quorate.services.objects.store import Store
-from quorate.services.objects.tasks import MAX_CALLS
+from quorate.objects.protocol.messages import Later, ObjectName
+from quorate.services.objects.execution.quota import Quota
+from quorate.services.objects.execution.task_scheduler import MAX_CALLS
+from quorate.services.objects.store.commands import Commit, Task
+from quorate.services.objects.store.store import Store
 from tests.services.objects.stage import APPLES, PEARS, Cluster
 
 LARGE = ObjectName("cell", "large")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from itertools import count
 
-from quorate.objects.messages import Call, Calls, ObjectName, Run
-from quorate.services.objects.ration import BUSY_S, MAX_METHODS, Ration
+from quorate.objects.protocol.messages import Call, Calls, ObjectName, Run
+from quorate.services.objects.workers.fair_queue import BUSY_S, MAX_METHODS, Ration
 
 numbers = count(1)
 

@@ -17,11 +17,11 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.objects.messages import ObjectName
-from quorate.services.interface import Freshness
-from quorate.services.objects.commands import object_key
-from quorate.services.objects.door import ObjectsDoor
-from quorate.services.objects.store import Store
+from quorate.objects.protocol.messages import ObjectName
+from quorate.services.api import Freshness
+from quorate.services.objects.frontend import ObjectsDoor
+from quorate.services.objects.store.commands import object_key
+from quorate.services.objects.store.store import Store
 from tests.services.objects.stage import Cluster
 
 Action = Literal["write", "read", "fail", "schedule", "schedule_far", "cancel", "delete"]

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from quorate.objects.messages import Calls, ToWorker
-from quorate.objects.runner import Runner
-from quorate.services.objects.lines import FIRST_CALLS
+from quorate.objects.protocol.messages import Calls, ToWorker
+from quorate.objects.worker.executor import Runner
+from quorate.services.objects.execution.call_queues import FIRST_CALLS
 from tests.services.objects.stage import APPLES, PEARS, Cluster
 
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.objects.messages import ObjectName
-from quorate.services.objects import shown
-from quorate.services.objects.shown import Shown
+from quorate.objects.protocol.messages import ObjectName
+from quorate.services.objects.execution import json_cache
+from quorate.services.objects.execution.json_cache import Shown
 
 
 def test_what_is_kept_has_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shown, "MAX_SHOWN", 3)
-    monkeypatch.setattr(shown, "MAX_SHOWN_BYTES", 100)
+    monkeypatch.setattr(json_cache, "MAX_SHOWN", 3)
+    monkeypatch.setattr(json_cache, "MAX_SHOWN_BYTES", 100)
     kept = Shown()
     names = [ObjectName("thing", key) for key in "abcd"]
 

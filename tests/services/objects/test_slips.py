@@ -19,10 +19,10 @@ import pytest
 import quorate
 from quorate.client import objects
 from quorate.net.http1.client import HttpClient, Response
-from quorate.objects.asking import MAX_KEY_BYTES, MAX_LATER
-from quorate.objects.code import Code
-from quorate.objects.kinds import kind_of
-from quorate.objects.offer import Offer, changes, offer_of
+from quorate.objects.model.deferred_calls import MAX_KEY_BYTES, MAX_LATER
+from quorate.objects.model.loader import Code
+from quorate.objects.model.reflection import kind_of
+from quorate.objects.model.schema import Offer, changes, offer_of
 
 
 class Full(quorate.ObjectError):

@@ -7,12 +7,12 @@ from random import Random
 import msgspec
 import pytest
 
-from quorate.formats import NEWEST
-from quorate.objects.messages import Later, ObjectName
-from quorate.services.objects import store as store_module
-from quorate.services.objects.commands import Command, Commit, Postpone, Task, answer_key, object_key
-from quorate.services.objects.store import DAY_MS, KEPT_MS, NotTaken, Result, Store, Why
-from quorate.services.objects.task_index import TaskIndex
+from quorate.objects.protocol.messages import Later, ObjectName
+from quorate.runtime.format_version import NEWEST
+from quorate.services.objects.store import store as store_module
+from quorate.services.objects.store.commands import Command, Commit, Postpone, Task, answer_key, object_key
+from quorate.services.objects.store.store import DAY_MS, KEPT_MS, NotTaken, Result, Store, Why
+from quorate.services.objects.store.task_index import TaskIndex
 
 NOW_MS = 1_800_000_000_000
 APPLES = object_key(ObjectName("stock", "apples"))

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
-from quorate.services.interface import Group, Refused, Waiter
-from quorate.services.objects.store import Result
-from quorate.services.objects.submissions import MAX_UNDER_WAY_BYTES, MAX_WAITING_BYTES, Submissions
+from quorate.services.api import Group, Refused, Waiter
+from quorate.services.objects.execution.write_throttle import MAX_UNDER_WAY_BYTES, MAX_WAITING_BYTES, Submissions
+from quorate.services.objects.store.store import Result
 
 LARGE = MAX_UNDER_WAY_BYTES
 

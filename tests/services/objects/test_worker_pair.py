@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.formats import NEWEST
-from quorate.objects.code import Code
-from quorate.objects.messages import Call, CallsDone, ObjectName
-from quorate.services.objects import worker_pair
-from quorate.services.objects.table import Row
-from quorate.services.objects.works import Works
-from quorate.simulation.scheduler import Simulation
-from quorate.simulation.workload_objects.process import Pace, current_process, simulated_worker
+from quorate.objects.model.loader import Code
+from quorate.objects.protocol.messages import Call, CallsDone, ObjectName
+from quorate.runtime.format_version import NEWEST
+from quorate.services.objects.store.table import Row
+from quorate.services.objects.workers import pool
+from quorate.services.objects.workers.client import Works
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.workloads.objects.worker_process import Pace, current_process, simulated_worker
 
 EXECUTIONS: list[str] = []
 
@@ -73,7 +73,7 @@ def simulate(scenario: Callable[[Node], Coroutine[Any, Any, None]], seed: int = 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_each_call_runs_on_the_committed_state(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker_pair, "REMEMBERED_S", 0.3)
+    monkeypatch.setattr(pool, "REMEMBERED_S", 0.3)
     random = Random(seed)
 
     async def client(node: Node) -> None:

@@ -14,15 +14,15 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
-from quorate.consensus.replica import Leadership, Role
-from quorate.random_source import RandomSource
-from quorate.services.interface import DoorConfig, Refused
-from quorate.services.zookeeper.commands import expire_session
-from quorate.services.zookeeper.door import ZooKeeperDoor
-from quorate.services.zookeeper.session import SessionTimeouts
-from quorate.services.zookeeper.store import Store
-from quorate.services.zookeeper.waiters import Expiry
-from quorate.simulation.scheduler import Simulation
+from quorate.consensus.api.replica import Leadership, Role
+from quorate.runtime.random_source import RandomSource
+from quorate.services.api import DoorConfig, Refused
+from quorate.services.zookeeper.frontend import ZooKeeperDoor
+from quorate.services.zookeeper.server.pending_requests import Expiry
+from quorate.services.zookeeper.store.commands import expire_session
+from quorate.services.zookeeper.store.session import SessionTimeouts
+from quorate.services.zookeeper.store.store import Store
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.services.groups import NoFreshReads
 
 T = TypeVar("T")
@@ -40,7 +40,7 @@ class Submitted(NamedTuple):
 
 
 class FakeGroup(NoFreshReads):
-    """One node's `quorate.services.interface.Group`."""
+    """One node's `quorate.services.api.Group`."""
 
     def __init__(self, cluster: Cluster, node_id: int) -> None:
         self.cluster = cluster

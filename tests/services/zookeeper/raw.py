@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import struct
 
-from quorate.services.zookeeper.jute import Reader
-from quorate.services.zookeeper.protocol import (
+from quorate.wire.zookeeper.jute import Reader
+from quorate.wire.zookeeper.protocol import (
     REPLY_HEADER,
     REQUEST_HEADER,
     ConnectRequest,

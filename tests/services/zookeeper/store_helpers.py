@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from quorate.services.zookeeper import commands
-from quorate.services.zookeeper.protocol import STAT, Check, Create, Delete, SetACL, SetData, Stat
-from quorate.services.zookeeper.store import Store
-from quorate.services.zookeeper.tree import Result
+from quorate.services.zookeeper.store import commands
+from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.tree import Result
+from quorate.wire.zookeeper.protocol import STAT, Check, Create, Delete, SetACL, SetData, Stat
 
 PASSWORD = b"0123456789abcdef"
 SESSION = 0x1000

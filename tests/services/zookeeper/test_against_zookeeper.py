@@ -16,8 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from quorate.services.zookeeper.jute import Reader, pack_buffer
-from quorate.services.zookeeper.protocol import (
+from quorate.services.zookeeper.store.tree import CONTAINER
+from quorate.wire.zookeeper.jute import Reader, pack_buffer
+from quorate.wire.zookeeper.protocol import (
     ANYONE,
     AccessRule,
     Check,
@@ -35,7 +36,6 @@ from quorate.services.zookeeper.protocol import (
     read_acl,
     read_multi_results,
 )
-from quorate.services.zookeeper.tree import CONTAINER
 from tests.processes.up_command import block_of_ports
 from tests.services.zookeeper.harness import Cluster
 from tests.services.zookeeper.raw import Raw

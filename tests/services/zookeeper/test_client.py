@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import uvloop
 
-from quorate.client.zookeeper import State, ZooKeeperClient, ZooKeeperTransaction
-from quorate.client.zookeeper_errors import (
+from quorate.client.zookeeper.client import State, ZooKeeperClient, ZooKeeperTransaction
+from quorate.client.zookeeper.errors import (
     BadVersion,
     ClientClosed,
     ConnectionLoss,
@@ -24,9 +24,9 @@ from quorate.client.zookeeper_errors import (
     ServerError,
     SessionExpired,
 )
-from quorate.client.zookeeper_watches import WatchEvent
-from quorate.services.interface import Refused
-from quorate.services.zookeeper.protocol import ANYONE, AccessRule, EventType
+from quorate.client.zookeeper.watches import WatchEvent
+from quorate.services.api import Refused
+from quorate.wire.zookeeper.protocol import ANYONE, AccessRule, EventType
 from tests.services.zookeeper.harness import Cluster, on_simulated_loop
 
 

@@ -7,11 +7,12 @@ from collections.abc import Callable, Coroutine
 
 import pytest
 
-from quorate.services.zookeeper import commands
-from quorate.services.zookeeper.containers import LOOKED_AT_MOST, ROUND_MS, ContainerRounds
-from quorate.services.zookeeper.errors import ErrorCode
-from quorate.services.zookeeper.jute import Reader
-from quorate.services.zookeeper.protocol import (
+from quorate.services.zookeeper.server.container_reaper import LOOKED_AT_MOST, ROUND_MS, ContainerRounds
+from quorate.services.zookeeper.store import commands
+from quorate.services.zookeeper.store.tree import CONTAINER
+from quorate.wire.zookeeper.errors import ErrorCode
+from quorate.wire.zookeeper.jute import Reader
+from quorate.wire.zookeeper.protocol import (
     PING_XID,
     Create,
     Delete,
@@ -21,7 +22,6 @@ from quorate.services.zookeeper.protocol import (
     Stat,
     pack_multi,
 )
-from quorate.services.zookeeper.tree import CONTAINER
 from tests.services.zookeeper.harness import Cluster, on_simulated_loop
 from tests.services.zookeeper.raw import Raw
 from tests.services.zookeeper.store_helpers import Writer

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.services.zookeeper.counters import Counters
-from quorate.services.zookeeper.log_limit import LogLimiter
+from quorate.runtime.log_throttle import LogLimiter
+from quorate.services.zookeeper.server.stats import Counters
 
 
 def test_the_first_lines_of_an_interval_are_written_and_the_rest_counted() -> None:

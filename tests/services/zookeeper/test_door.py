@@ -12,12 +12,13 @@ from typing import Any
 import pytest
 import uvloop
 
-from quorate.services.interface import Refused
-from quorate.services.zookeeper import connection as door_connection
-from quorate.services.zookeeper.errors import ErrorCode
-from quorate.services.zookeeper.jute import NULL, Reader, pack_buffer
-from quorate.services.zookeeper.pipeline import MAX_OPERATIONS, Pipeline
-from quorate.services.zookeeper.protocol import (
+from quorate.services.api import Refused
+from quorate.services.zookeeper.server import connection as door_connection
+from quorate.services.zookeeper.server.write_throttle import MAX_OPERATIONS, Pipeline
+from quorate.services.zookeeper.store.znode import NO_CHILDREN, Znode
+from quorate.wire.zookeeper.errors import ErrorCode
+from quorate.wire.zookeeper.jute import NULL, Reader, pack_buffer
+from quorate.wire.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
     REQUEST_HEADER,
@@ -30,7 +31,6 @@ from quorate.services.zookeeper.protocol import (
     SetData,
     pack_multi,
 )
-from quorate.services.zookeeper.znode import NO_CHILDREN, Znode
 from tests.services.zookeeper.harness import Cluster, on_simulated_loop
 from tests.services.zookeeper.raw import Raw, data_of
 

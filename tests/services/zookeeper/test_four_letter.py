@@ -7,8 +7,8 @@ import re
 
 import pytest
 
-from quorate.services.zookeeper import four_letter
-from quorate.services.zookeeper.protocol import Create, Op, PathAndMode, PathAndWatch
+from quorate.services.zookeeper.admin import four_letter
+from quorate.wire.zookeeper.protocol import Create, Op, PathAndMode, PathAndWatch
 from tests.services.zookeeper.harness import Cluster, on_simulated_loop
 from tests.services.zookeeper.raw import Raw
 

@@ -6,10 +6,13 @@ import asyncio
 
 import pytest
 
-from quorate.services.zookeeper.connection import TURN_BYTES, Connection
-from quorate.services.zookeeper.jute import Reader, pack_buffer, pack_strings
-from quorate.services.zookeeper.long_work import NAMES_AT_ONCE
-from quorate.services.zookeeper.protocol import (
+from quorate.services.zookeeper.server.background_work import NAMES_AT_ONCE
+from quorate.services.zookeeper.server.connection import TURN_BYTES, Connection
+from quorate.services.zookeeper.server.handlers import IDENTITIES_MOST, MULTI_READ_PARTS_MOST
+from quorate.services.zookeeper.server.scheduler import RESUMED_BYTES
+from quorate.services.zookeeper.server.session_manager import EXPIRED_IN_TICK
+from quorate.wire.zookeeper.jute import Reader, pack_buffer, pack_strings
+from quorate.wire.zookeeper.protocol import (
     ACL_RULES_MOST,
     ANYONE,
     MULTI_END,
@@ -25,9 +28,6 @@ from quorate.services.zookeeper.protocol import (
     SetWatches,
     pack_multi,
 )
-from quorate.services.zookeeper.requests import IDENTITIES_MOST, MULTI_READ_PARTS_MOST
-from quorate.services.zookeeper.scheduler import RESUMED_BYTES
-from quorate.services.zookeeper.session_manager import EXPIRED_IN_TICK
 from tests.services.zookeeper.harness import Cluster, Node, on_simulated_loop
 from tests.services.zookeeper.raw import Raw
 

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.services.zookeeper import protocol
-from quorate.services.zookeeper.jute import NULL, JuteError, Reader, pack_buffer, pack_strings
-from quorate.services.zookeeper.protocol import (
+from quorate.wire.zookeeper import protocol
+from quorate.wire.zookeeper.jute import NULL, JuteError, Reader, pack_buffer, pack_strings
+from quorate.wire.zookeeper.protocol import (
     AccessRule,
     AuthPacket,
     ConnectRequest,

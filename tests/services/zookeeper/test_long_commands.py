@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.services.zookeeper import commands
-from quorate.services.zookeeper.jute import Reader
-from quorate.services.zookeeper.protocol import (
+from quorate.services.zookeeper.store import commands
+from quorate.services.zookeeper.store.costs import EVENTS_AT_ONCE, WORK_AT_ONCE
+from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.tree import EventItem, NotYet, Result
+from quorate.wire.zookeeper.jute import Reader
+from quorate.wire.zookeeper.protocol import (
     Check,
     Create,
     Delete,
@@ -17,9 +20,6 @@ from quorate.services.zookeeper.protocol import (
     SetWatches,
     pack_multi,
 )
-from quorate.services.zookeeper.steps import EVENTS_AT_ONCE, WORK_AT_ONCE
-from quorate.services.zookeeper.store import Store
-from quorate.services.zookeeper.tree import EventItem, NotYet, Result
 from tests.services.zookeeper.harness import Cluster, on_simulated_loop
 from tests.services.zookeeper.raw import Raw, data_of
 from tests.services.zookeeper.store_helpers import PASSWORD, SESSION, Writer, apply_all

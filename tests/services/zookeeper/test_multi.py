@@ -2,8 +2,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.services.zookeeper.jute import Reader
-from quorate.services.zookeeper.protocol import (
+from quorate.services.zookeeper.store.tree import Result
+from quorate.wire.zookeeper.jute import Reader
+from quorate.wire.zookeeper.protocol import (
     ANYONE,
     MULTI_END,
     MULTI_HEADER,
@@ -18,7 +19,6 @@ from quorate.services.zookeeper.protocol import (
     pack_multi,
     read_multi_results,
 )
-from quorate.services.zookeeper.tree import Result
 from tests.services.zookeeper.store_helpers import Writer
 
 

@@ -2,10 +2,10 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.services.zookeeper.acls import OPEN_ACL, AclCache
-from quorate.services.zookeeper.jute import NULL, Reader
-from quorate.services.zookeeper.paths import is_path
-from quorate.services.zookeeper.protocol import ANYONE, AccessRule, pack_acl
+from quorate.services.zookeeper.store.acls import OPEN_ACL, AclCache
+from quorate.services.zookeeper.store.paths import is_path
+from quorate.wire.zookeeper.jute import NULL, Reader
+from quorate.wire.zookeeper.protocol import ANYONE, AccessRule, pack_acl
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from quorate.services.zookeeper.errors import ErrorCode
-from quorate.services.zookeeper.protocol import AccessRule, Check, Create, Delete, Op, PathAndWatch, SetData, pack_multi
+from quorate.wire.zookeeper.errors import ErrorCode
+from quorate.wire.zookeeper.protocol import AccessRule, Check, Create, Delete, Op, PathAndWatch, SetData, pack_multi
 from tests.services.zookeeper.harness import Cluster, on_simulated_loop
 from tests.services.zookeeper.raw import Raw
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from quorate.services.zookeeper import commands
-from quorate.services.zookeeper.session_room import SessionRoom
-from quorate.services.zookeeper.store import Store
+from quorate.services.zookeeper.server.session_limit import SessionRoom
+from quorate.services.zookeeper.store import commands
+from quorate.services.zookeeper.store.store import Store
 
 NODE = 1
 

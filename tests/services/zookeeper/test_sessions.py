@@ -7,11 +7,11 @@ import asyncio
 import msgspec
 import pytest
 
-from quorate.services.interface import Refused
-from quorate.services.zookeeper.connection import Phase
-from quorate.services.zookeeper.errors import ErrorCode
-from quorate.services.zookeeper.jute import pack_buffer
-from quorate.services.zookeeper.protocol import PING_XID, ConnectRequest, Create, Op, PathAndWatch
+from quorate.services.api import Refused
+from quorate.services.zookeeper.server.connection import Phase
+from quorate.wire.zookeeper.errors import ErrorCode
+from quorate.wire.zookeeper.jute import pack_buffer
+from quorate.wire.zookeeper.protocol import PING_XID, ConnectRequest, Create, Op, PathAndWatch
 from tests.services.zookeeper.harness import SESSION_TIMEOUTS, Cluster, on_simulated_loop
 from tests.services.zookeeper.raw import Raw
 

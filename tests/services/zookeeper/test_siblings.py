@@ -6,12 +6,12 @@ from itertools import repeat
 
 import pytest
 
-from quorate.services.zookeeper.acls import OPEN_ACL
-from quorate.services.zookeeper.jute import pack_buffer
-from quorate.services.zookeeper.protocol import Check, Create, Delete, MultiItem, Op, pack_multi
-from quorate.services.zookeeper.siblings import create_siblings, delete_siblings, end_ephemerals, events_of
-from quorate.services.zookeeper.store import Store
-from quorate.services.zookeeper.tree import CREATED, DELETED, EventItem, NotYet
+from quorate.services.zookeeper.store.acls import OPEN_ACL
+from quorate.services.zookeeper.store.bulk_children import create_siblings, delete_siblings, end_ephemerals, events_of
+from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.tree import CREATED, DELETED, EventItem, NotYet
+from quorate.wire.zookeeper.jute import pack_buffer
+from quorate.wire.zookeeper.protocol import Check, Create, Delete, MultiItem, Op, pack_multi
 from tests.services.zookeeper.store_helpers import SESSION, Writer
 
 ZXID, TIME_MS = 99, 7

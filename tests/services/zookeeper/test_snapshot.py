@@ -9,9 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.formats import UnknownFormat
-from quorate.services.zookeeper import commands, snapshot
-from quorate.services.zookeeper.protocol import (
+from quorate.runtime.format_version import UnknownFormat
+from quorate.services.zookeeper.store import commands, snapshot
+from quorate.services.zookeeper.store.snapshot import SnapshotLoader
+from quorate.services.zookeeper.store.store import Store
+from quorate.wire.zookeeper.protocol import (
     ANYONE,
     AccessRule,
     Check,
@@ -23,8 +25,6 @@ from quorate.services.zookeeper.protocol import (
     SetData,
     pack_multi,
 )
-from quorate.services.zookeeper.snapshot import SnapshotLoader
-from quorate.services.zookeeper.store import Store
 from tests.services.zookeeper.store_helpers import PASSWORD, SESSION, Writer
 
 PATHS = [b"/a", b"/b", b"/a/a", b"/a/b", b"/b/a", b"/b/b", b"/a/a/a", b"/a/a/b", b"/b/b/c"]

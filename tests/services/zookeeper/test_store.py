@@ -6,9 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.services.zookeeper import commands
-from quorate.services.zookeeper.jute import NULL, Reader, pack_buffer
-from quorate.services.zookeeper.protocol import (
+from quorate.services.zookeeper.store import commands
+from quorate.services.zookeeper.store.store import Store
+from quorate.wire.zookeeper.jute import NULL, Reader, pack_buffer
+from quorate.wire.zookeeper.protocol import (
     ANYONE,
     STAT,
     AccessRule,
@@ -21,7 +22,6 @@ from quorate.services.zookeeper.protocol import (
     pack_acl,
     pack_multi,
 )
-from quorate.services.zookeeper.store import Store
 from tests.services.zookeeper.store_helpers import SESSION, Writer
 
 MARSHALLING, UNIMPLEMENTED, BAD_ARGUMENTS = -5, -6, -8

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from quorate.services.zookeeper.errors import ErrorCode
-from quorate.services.zookeeper.protocol import Delete, EventType, Op, PathAndMode, PathAndWatch, SetWatches
+from quorate.wire.zookeeper.errors import ErrorCode
+from quorate.wire.zookeeper.protocol import Delete, EventType, Op, PathAndMode, PathAndWatch, SetWatches
 from tests.services.zookeeper.harness import Cluster, on_simulated_loop
 from tests.services.zookeeper.raw import Raw, data_of
 

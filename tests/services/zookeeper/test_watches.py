@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from quorate.services.steps import finish
-from quorate.services.zookeeper.watches import (
+from quorate.runtime.steps import finish
+from quorate.services.zookeeper.server.watches import (
     NODE_CHILDREN_CHANGED,
     NODE_CREATED,
     NODE_DATA_CHANGED,

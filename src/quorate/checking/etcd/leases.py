@@ -9,11 +9,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from quorate.checking.etcd.evidence import Evidence
+from quorate.checking.etcd.descriptions import finding, puts_of
 from quorate.checking.etcd.order import Order
 from quorate.checking.etcd.records import Call, Finding, History, KeepAlive
-from quorate.checking.etcd.texts import finding, puts_of
-from quorate.client.messages import (
+from quorate.checking.etcd.revision_bounds import Evidence
+from quorate.wire.etcd.errors import EtcdError
+from quorate.wire.etcd.messages import (
     LeaseGrantRequest,
     LeaseGrantResponse,
     LeaseLeasesResponse,
@@ -21,7 +22,6 @@ from quorate.client.messages import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from quorate.services.etcd.errors import EtcdError
 
 FASTEST_CLOCK: Final = 1.1
 """No server's clock is expected to run faster than so many times true time."""

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from quorate.checking.etcd.descriptions import finding, is_change
 from quorate.checking.etcd.model import is_within
 from quorate.checking.etcd.order import Order
 from quorate.checking.etcd.records import Call, Finding, History, Hold, Use
-from quorate.checking.etcd.texts import finding, is_change
-from quorate.client.messages import Compare, TxnRequest
+from quorate.wire.etcd.messages import Compare, TxnRequest
 
 
 def check_locks(history: History, order: Order) -> Iterator[Finding]:

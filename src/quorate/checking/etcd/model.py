@@ -15,7 +15,8 @@ from types import MappingProxyType
 from typing import Final
 
 from quorate.checking.etcd.records import EVERYTHING
-from quorate.client.messages import (
+from quorate.wire.etcd.errors import EtcdError
+from quorate.wire.etcd.messages import (
     Compare,
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -29,7 +30,6 @@ from quorate.client.messages import (
     TxnRequest,
     TxnResponse,
 )
-from quorate.services.etcd.errors import EtcdError
 
 FIRST_REVISION: Final = 1
 """Of the empty keyspace."""

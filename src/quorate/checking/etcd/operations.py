@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from quorate.checking.etcd.records import Call, History
 from quorate.checking.history import JsonValue, Operation
-from quorate.client.messages import (
+from quorate.wire.etcd.messages import (
     Compare,
     DeleteRangeRequest,
     DeleteRangeResponse,

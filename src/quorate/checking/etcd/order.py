@@ -13,11 +13,11 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from quorate.checking.etcd.evidence import Evidence
+from quorate.checking.etcd.descriptions import call_text, events_text, finding, is_change, is_write, puts_of
 from quorate.checking.etcd.model import Impossible, Past
 from quorate.checking.etcd.records import EVERYTHING, Call, Finding, History, Request, Response
-from quorate.checking.etcd.texts import call_text, events_text, finding, is_change, is_write, puts_of
-from quorate.client.messages import (
+from quorate.checking.etcd.revision_bounds import Evidence
+from quorate.wire.etcd.messages import (
     DeleteRangeRequest,
     Event,
     KeyValue,

@@ -9,7 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
-from quorate.client.messages import (
+from quorate.wire.etcd.errors import EtcdError
+from quorate.wire.etcd.messages import (
     CompactionRequest,
     CompactionResponse,
     DeleteRangeRequest,
@@ -31,7 +32,6 @@ from quorate.client.messages import (
     WatchCreateRequest,
     WatchResponse,
 )
-from quorate.services.etcd.errors import EtcdError
 
 Request: TypeAlias = (
     RangeRequest

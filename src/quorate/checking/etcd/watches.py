@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from quorate.checking.etcd.answers import may_be_compacted
-from quorate.checking.etcd.evidence import Evidence
+from quorate.checking.etcd.descriptions import events_text, name_of
 from quorate.checking.etcd.model import Past, is_within
 from quorate.checking.etcd.order import Order
 from quorate.checking.etcd.records import Call, Delivery, Finding, History, Watch
-from quorate.checking.etcd.texts import events_text, name_of
-from quorate.client.etcd_watches import NO_WATCH
-from quorate.client.messages import CompactionRequest, Event, WatchCreateRequest
+from quorate.checking.etcd.responses import may_be_compacted
+from quorate.checking.etcd.revision_bounds import Evidence
+from quorate.client.etcd.watch import NO_WATCH
+from quorate.wire.etcd.messages import CompactionRequest, Event, WatchCreateRequest
 
 
 def check_watches(history: History, evidence: Evidence, order: Order) -> Iterator[Finding]:

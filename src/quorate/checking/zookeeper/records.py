@@ -10,7 +10,7 @@ import enum
 from dataclasses import dataclass, field
 from typing import Final
 
-from quorate.services.zookeeper.errors import ErrorCode
+from quorate.wire.zookeeper.errors import ErrorCode
 
 OK: Final = int(ErrorCode.OK)
 NO_NODE: Final = int(ErrorCode.NO_NODE)

@@ -10,7 +10,7 @@ from typing import Final
 from quorate.checking.zookeeper.records import Call, Finding, History, Kind, Watch, WatchKind
 from quorate.checking.zookeeper.replay import Gone
 from quorate.checking.zookeeper.writes import NEVER, Doubt, Writes
-from quorate.services.zookeeper.protocol import EventType
+from quorate.wire.zookeeper.protocol import EventType
 
 _ANNOUNCED: Final = MappingProxyType(
     {

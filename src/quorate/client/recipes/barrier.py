@@ -12,12 +12,12 @@ Promises:
 
 from __future__ import annotations
 
-from quorate.client.core import Core
-from quorate.client.face import Face, waits
-from quorate.client.follow import follow_until
-from quorate.client.messages import DeleteRangeRequest, PutRequest, RequestOp
-from quorate.client.recipes.line import line_of
+from quorate.client.concurrency.sync_wrapper import Face, waits
+from quorate.client.recipes.wait_queue import line_of
+from quorate.client.shared.context import Core
+from quorate.client.shared.prefix_cache import follow_until
 from quorate.errors import NotAcquired
+from quorate.wire.etcd.messages import DeleteRangeRequest, PutRequest, RequestOp
 
 
 class AsyncBarrier:

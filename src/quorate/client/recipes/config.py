@@ -31,15 +31,15 @@ from types import MappingProxyType
 from typing import Any, Final, Self, TypeAlias, TypeVar
 from weakref import WeakValueDictionary
 
-from quorate.client.core import Core
-from quorate.client.etcd_errors import EtcdClientError, Unavailable
-from quorate.client.face import Face, waits
-from quorate.client.follow import follow
-from quorate.client.messages import KeyValue, PutRequest, RequestOp
-from quorate.client.recipes.line import line_of
-from quorate.client.tasks import plain
-from quorate.client.values import key_text
+from quorate.client.concurrency.sync_wrapper import Face, waits
+from quorate.client.concurrency.task_group import plain
+from quorate.client.etcd.errors import EtcdClientError, Unavailable
+from quorate.client.recipes.wait_queue import line_of
+from quorate.client.shared.context import Core
+from quorate.client.shared.prefix_cache import follow
+from quorate.client.shared.values import key_text
 from quorate.errors import QuorateError
+from quorate.wire.etcd.messages import KeyValue, PutRequest, RequestOp
 
 LOG: Final = logging.getLogger("quorate.client.config")
 RETRY_DELAY_S: Final = 0.5

@@ -15,12 +15,12 @@ from __future__ import annotations
 
 from operator import index
 
-from quorate.client.cell import Cell
-from quorate.client.core import Core
-from quorate.client.face import Face, waits
-from quorate.client.messages import RangeRequest
-from quorate.client.recipes.line import key_of
-from quorate.client.values import key_text
+from quorate.client.concurrency.sync_wrapper import Face, waits
+from quorate.client.recipes.wait_queue import key_of
+from quorate.client.shared.cas_loop import Cell
+from quorate.client.shared.context import Core
+from quorate.client.shared.values import key_text
+from quorate.wire.etcd.messages import RangeRequest
 
 
 class AsyncCounter:

@@ -23,18 +23,18 @@ import json
 from contextlib import aclosing, suppress
 from typing import Final
 
-from quorate.client.core import Core
-from quorate.client.etcd import EtcdClient
-from quorate.client.etcd_errors import EtcdClientError
-from quorate.client.face import waits
-from quorate.client.follow import Keys, follow, follow_until
-from quorate.client.messages import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
-from quorate.client.once import SessionEnded
-from quorate.client.recipes.holding import AsyncBaseLock, BaseLock
-from quorate.client.recipes.line import Claim, line_of, oldest_first
-from quorate.client.session import Session
-from quorate.client.values import key_text, value_bytes
+from quorate.client.concurrency.sync_wrapper import waits
+from quorate.client.etcd.client import EtcdClient
+from quorate.client.etcd.errors import EtcdClientError
+from quorate.client.recipes.lock_base import AsyncBaseLock, BaseLock
+from quorate.client.recipes.wait_queue import Claim, line_of, oldest_first
+from quorate.client.shared.context import Core
+from quorate.client.shared.exactly_once import SessionEnded
+from quorate.client.shared.prefix_cache import Keys, follow, follow_until
+from quorate.client.shared.session import Session
+from quorate.client.shared.values import key_text, value_bytes
 from quorate.errors import NotAcquired
+from quorate.wire.etcd.messages import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
 
 ROUND: Final = b"round"
 

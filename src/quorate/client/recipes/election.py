@@ -26,14 +26,14 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 
-from quorate.client.core import Core
-from quorate.client.face import follows, waits
-from quorate.client.follow import follow
-from quorate.client.messages import KeyValue
-from quorate.client.recipes.holding import AsyncBaseLock, BaseLock
-from quorate.client.recipes.line import line_of, oldest_first
-from quorate.client.values import Value, key_text, value_bytes
+from quorate.client.concurrency.sync_wrapper import follows, waits
+from quorate.client.recipes.lock_base import AsyncBaseLock, BaseLock
+from quorate.client.recipes.wait_queue import line_of, oldest_first
+from quorate.client.shared.context import Core
+from quorate.client.shared.prefix_cache import follow
+from quorate.client.shared.values import Value, key_text, value_bytes
 from quorate.errors import LeadershipLost
+from quorate.wire.etcd.messages import KeyValue
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,16 +23,16 @@ from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import Any, Final, Self
 
-from quorate.client.etcd_errors import EtcdClientError
-from quorate.client.face import Face, waits
-from quorate.client.handoff import Handoff, Release, current_statement, tracked_exit
-from quorate.client.interrupt import Interruptible
-from quorate.client.messages import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
-from quorate.client.portal import Portal
-from quorate.client.recipes.line import REFUSED_DELAY_S, line_of
-from quorate.client.session import Session
-from quorate.client.values import key_text
+from quorate.client.concurrency.cancel_scope import Interruptible
+from quorate.client.concurrency.handoff import Handoff, Release, current_statement, tracked_exit
+from quorate.client.concurrency.portal import Portal
+from quorate.client.concurrency.sync_wrapper import Face, waits
+from quorate.client.etcd.errors import EtcdClientError
+from quorate.client.recipes.wait_queue import REFUSED_DELAY_S, line_of
+from quorate.client.shared.session import Session
+from quorate.client.shared.values import key_text
 from quorate.errors import ClientClosed, LockLost, QuorateError
+from quorate.wire.etcd.messages import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
 
 LOG: Final = logging.getLogger("quorate.client.queue")
 ERROR_CHARACTERS: Final = 500

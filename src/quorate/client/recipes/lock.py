@@ -11,9 +11,9 @@ it writes again.  So let whoever stores the data refuse a token lower than the n
 
 from __future__ import annotations
 
-from quorate.client.core import Core
-from quorate.client.recipes.holding import AsyncBaseLock, BaseLock
-from quorate.client.recipes.line import line_of
+from quorate.client.recipes.lock_base import AsyncBaseLock, BaseLock
+from quorate.client.recipes.wait_queue import line_of
+from quorate.client.shared.context import Core
 
 
 class AsyncLock(AsyncBaseLock):

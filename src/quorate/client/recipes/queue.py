@@ -37,17 +37,17 @@ from queue import Empty
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
-from quorate.client.core import Core
-from quorate.client.etcd_errors import EtcdClientError
-from quorate.client.face import Face, waits
-from quorate.client.handoff import Handoff
-from quorate.client.messages import KeyValue, RangeRequest, RequestOp, TxnRequest
-from quorate.client.recipes.holding import AsyncBaseLock
+from quorate.client.concurrency.handoff import Handoff
+from quorate.client.concurrency.sync_wrapper import Face, waits
+from quorate.client.etcd.errors import EtcdClientError
 from quorate.client.recipes.job import AsyncJob, Job, Record, Rules, delete, is_there, move, place_of
-from quorate.client.recipes.job_moves import LOOK_INTERVAL_S, Draft, Found, Intake, Supply
-from quorate.client.values import end_of_prefix, key_text
-from quorate.client.wait_limit import has_passed, wait_limit
+from quorate.client.recipes.job_transitions import LOOK_INTERVAL_S, Draft, Found, Intake, Supply
+from quorate.client.recipes.lock_base import AsyncBaseLock
+from quorate.client.shared.context import Core
+from quorate.client.shared.values import end_of_prefix, key_text
+from quorate.client.shared.wait_timeout import has_passed, wait_limit
 from quorate.errors import Conflict, Refused
+from quorate.wire.etcd.messages import KeyValue, RangeRequest, RequestOp, TxnRequest
 
 LOG: Final = logging.getLogger("quorate.client.queue")
 MAX_PRIORITY: Final = 99

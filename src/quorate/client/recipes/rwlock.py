@@ -21,11 +21,11 @@ from __future__ import annotations
 from itertools import takewhile
 from typing import Final
 
-from quorate.client.core import Core
-from quorate.client.face import Face, makes
-from quorate.client.messages import KeyValue
-from quorate.client.recipes.holding import AsyncBaseLock, BaseLock
-from quorate.client.recipes.line import line_of
+from quorate.client.concurrency.sync_wrapper import Face, makes
+from quorate.client.recipes.lock_base import AsyncBaseLock, BaseLock
+from quorate.client.recipes.wait_queue import line_of
+from quorate.client.shared.context import Core
+from quorate.wire.etcd.messages import KeyValue
 
 READ: Final = b"read."
 WRITE: Final = b"write."

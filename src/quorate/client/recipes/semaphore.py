@@ -21,12 +21,12 @@ from types import TracebackType
 from typing import Generic, TypeVar
 from weakref import WeakKeyDictionary
 
-from quorate.client.core import Core
-from quorate.client.face import Face, makes, waits
-from quorate.client.handoff import Statement, current_statement, tracked_exit
-from quorate.client.portal import Portal
-from quorate.client.recipes.holding import AsyncBaseLock, BaseLock
-from quorate.client.recipes.line import Contender, line_of
+from quorate.client.concurrency.handoff import Statement, current_statement, tracked_exit
+from quorate.client.concurrency.portal import Portal
+from quorate.client.concurrency.sync_wrapper import Face, makes, waits
+from quorate.client.recipes.lock_base import AsyncBaseLock, BaseLock
+from quorate.client.recipes.wait_queue import Contender, line_of
+from quorate.client.shared.context import Core
 
 
 class AsyncPermit(AsyncBaseLock):

@@ -122,16 +122,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from quorate.consensus.core import QuorumOf
-from quorate.consensus.membership import Configuration
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.quorums import Flexible, Nobody, PhasedQuorum
+from quorate.consensus.api.records import Recovered
+from quorate.consensus.api.replica import ConsensusProtocol, Replica, ReplicaConfig
+from quorate.consensus.common.state import QuorumOf
 from quorate.consensus.paxos.ballots import describe
 from quorate.consensus.paxos.hard_state import generation_of, state_at
 from quorate.consensus.paxos.messages import AnyMessage
 from quorate.consensus.paxos.replica import PaxosReplica
-from quorate.consensus.records import Recovered
-from quorate.consensus.replica import ConsensusProtocol, Replica, ReplicaConfig
-from quorate.quorums import Flexible, Nobody, PhasedQuorum
-from quorate.random_source import RandomSource
+from quorate.runtime.random_source import RandomSource
 
 PROTOCOL = ConsensusProtocol(
     name="paxos",

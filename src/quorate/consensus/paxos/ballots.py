@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.consensus.replica import NodeId
+from quorate.consensus.api.replica import NodeId
 
 NODES: Final = 1_000_000_000
 """Node ids are below this, in every cluster; that leaves four thousand million rounds."""

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from quorate.consensus.membership import PREFIX, Configuration, decode_configuration
-from quorate.consensus.paxos.core import Core
+from quorate.consensus.api.membership import PREFIX, Configuration, decode_configuration
+from quorate.consensus.api.records import Entry
+from quorate.consensus.api.replica import NodeId
+from quorate.consensus.common.pre_vote import BaseCandidate
+from quorate.consensus.common.validation import MAX_NUMBER
 from quorate.consensus.paxos.messages import Prepare, PreVote, PreVoted, Promise
-from quorate.consensus.pre_vote import BaseCandidate
-from quorate.consensus.records import Entry
-from quorate.consensus.replica import NodeId
-from quorate.consensus.sanity import MAX_NUMBER
+from quorate.consensus.paxos.state import Core
 
 _CHOSEN: Final = MAX_NUMBER + 1
 """Above every ballot."""

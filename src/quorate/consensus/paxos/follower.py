@@ -7,8 +7,9 @@ whoever knows, and the promises of others are counted by nobody.
 
 from __future__ import annotations
 
-from quorate.consensus.membership import Configuration
-from quorate.consensus.paxos.core import Core
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.replica import NodeId, SnapshotArrived
+from quorate.consensus.common.pre_vote import WaitingFollower
 from quorate.consensus.paxos.messages import (
     Accept,
     Accepted,
@@ -19,8 +20,7 @@ from quorate.consensus.paxos.messages import (
     Prepare,
     Promise,
 )
-from quorate.consensus.pre_vote import WaitingFollower
-from quorate.consensus.replica import NodeId, SnapshotArrived
+from quorate.consensus.paxos.state import Core
 
 
 class Follower(WaitingFollower[Core]):

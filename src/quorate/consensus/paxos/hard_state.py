@@ -14,7 +14,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from quorate.consensus.records import InvalidState, check_state_format
+from quorate.consensus.api.records import InvalidState, check_state_format
 
 _HEAD = struct.Struct(">BQQI")
 """Format version, promised ballot, chosen position, number of runs."""

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from quorate.consensus.membership import Configuration
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.quorums import Flexible
+from quorate.consensus.api.records import Entry
+from quorate.consensus.api.replica import NodeId, Refusal
+from quorate.consensus.common.base_leader import StableLeader
+from quorate.consensus.common.progress import Flow
 from quorate.consensus.paxos.candidate import Heard
-from quorate.consensus.paxos.core import Core
 from quorate.consensus.paxos.messages import Accept, BarrierAnswer, Chosen, Missing, TimeoutNow
 from quorate.consensus.paxos.progress import SlotProgress
-from quorate.consensus.progress import Flow
-from quorate.consensus.records import Entry
-from quorate.consensus.replica import NodeId, Refusal
-from quorate.consensus.stable_leader import StableLeader
-from quorate.quorums import Flexible
+from quorate.consensus.paxos.state import Core
 
 
 class Leader(StableLeader[Core, SlotProgress]):

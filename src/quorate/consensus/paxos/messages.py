@@ -12,11 +12,11 @@ from typing import TypeAlias
 
 import msgspec
 
-from quorate.consensus.membership import PREFIX
-from quorate.consensus.records import Entry
-from quorate.consensus.replica import Message
-from quorate.consensus.sanity import MAX_NUMBER, is_sane_configuration
-from quorate.consensus.timing import MAX_ROUND_TRIP_MS
+from quorate.consensus.api.membership import PREFIX
+from quorate.consensus.api.records import Entry
+from quorate.consensus.api.replica import Message
+from quorate.consensus.common.election_timeout import MAX_ROUND_TRIP_MS
+from quorate.consensus.common.validation import MAX_NUMBER, is_sane_configuration
 
 
 class PaxosMessage(Message, frozen=True, array_like=True, gc=False):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from quorate.consensus.progress import Flow, Progress
-from quorate.consensus.replica import NodeId
+from quorate.consensus.api.replica import NodeId
+from quorate.consensus.common.progress import Flow, Progress
 
 
 class SlotProgress(Progress):

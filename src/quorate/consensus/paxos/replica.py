@@ -12,11 +12,13 @@ Each change of role is one method here, so that they can be read one after anoth
 
 from __future__ import annotations
 
-from quorate.consensus.core import QuorumOf
-from quorate.consensus.membership import Configuration
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.records import Recovered
+from quorate.consensus.api.replica import NodeId, Receive, ReplicaConfig
+from quorate.consensus.common.pre_vote import PreVoteReplica
+from quorate.consensus.common.state import QuorumOf
 from quorate.consensus.paxos.ballots import owner_of, round_of
 from quorate.consensus.paxos.candidate import Candidate
-from quorate.consensus.paxos.core import Core
 from quorate.consensus.paxos.follower import Follower, answer_prepare
 from quorate.consensus.paxos.leader import Leader
 from quorate.consensus.paxos.messages import (
@@ -35,10 +37,8 @@ from quorate.consensus.paxos.messages import (
     TimeoutNow,
     is_sane,
 )
-from quorate.consensus.pre_vote import PreVoteReplica
-from quorate.consensus.records import Recovered
-from quorate.consensus.replica import NodeId, Receive, ReplicaConfig
-from quorate.random_source import RandomSource
+from quorate.consensus.paxos.state import Core
+from quorate.runtime.random_source import RandomSource
 
 
 class PaxosReplica(PreVoteReplica[Core]):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from quorate.consensus.records import Entry
+from quorate.consensus.api.records import Entry
 
 
 class Slots:

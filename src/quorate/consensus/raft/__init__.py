@@ -67,7 +67,7 @@ Where this differs from the thesis, and why
    acknowledgement is repeated by its answer.  It is answered at once with what is durable
    by then: a slow disk holds acknowledgements of entries back, not signs of life.
    A peer that answers heartbeats may lose entries all the same, for one because its disk
-   is full; what that may cost is argued in `consensus.progress`.
+   is full; what that may cost is argued in `consensus.common.progress`.
 6. *`Commit` is a message of its own.*  The thesis lets followers wait for the next append
    to learn the commit position; their clients wait with them.  When there is nothing to
    send, a peer is told as soon as the leader knows that it holds what is committed.  It
@@ -113,10 +113,10 @@ Where this differs from the thesis, and why
 
 from __future__ import annotations
 
+from quorate.consensus.api.replica import ConsensusProtocol
 from quorate.consensus.raft.hard_state import generation_of, state_at
 from quorate.consensus.raft.messages import AnyMessage
 from quorate.consensus.raft.replica import RaftReplica
-from quorate.consensus.replica import ConsensusProtocol
 
 PROTOCOL = ConsensusProtocol(
     name="raft",

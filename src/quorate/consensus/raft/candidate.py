@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from quorate.consensus.pre_vote import BaseCandidate
-from quorate.consensus.raft.core import Core
+from quorate.consensus.api.replica import NodeId
+from quorate.consensus.common.pre_vote import BaseCandidate
 from quorate.consensus.raft.messages import RequestVote, Vote
-from quorate.consensus.replica import NodeId
+from quorate.consensus.raft.state import Core
 
 
 class Candidate(BaseCandidate[Core]):

@@ -7,11 +7,11 @@ elect whoever knows, and the votes of others are counted by nobody.
 
 from __future__ import annotations
 
-from quorate.consensus.membership import Configuration
-from quorate.consensus.pre_vote import WaitingFollower
-from quorate.consensus.raft.core import Core
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.replica import NodeId, SnapshotArrived
+from quorate.consensus.common.pre_vote import WaitingFollower
 from quorate.consensus.raft.messages import Append, Appended, AppendRejected, BarrierRequest, Commit
-from quorate.consensus.replica import NodeId, SnapshotArrived
+from quorate.consensus.raft.state import Core
 
 
 class Follower(WaitingFollower[Core]):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import struct
 
-from quorate.consensus.records import InvalidState, check_state_format
-from quorate.consensus.replica import NodeId
+from quorate.consensus.api.records import InvalidState, check_state_format
+from quorate.consensus.api.replica import NodeId
 
 _LAYOUT = struct.Struct(">BQq")
 """Format version, term, vote (-1 for none)."""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from quorate.consensus.progress import Flow, Progress
-from quorate.consensus.raft.core import Core
+from quorate.consensus.api.records import Entry
+from quorate.consensus.api.replica import NodeId
+from quorate.consensus.common.base_leader import StableLeader
+from quorate.consensus.common.progress import Flow, Progress
 from quorate.consensus.raft.messages import Append, AppendRejected, BarrierAnswer, Commit, TimeoutNow
-from quorate.consensus.records import Entry
-from quorate.consensus.replica import NodeId
-from quorate.consensus.stable_leader import StableLeader
+from quorate.consensus.raft.state import Core
 
 
 class Leader(StableLeader[Core, Progress]):

@@ -12,9 +12,10 @@ Each change of role is one method here, so that they can be read one after anoth
 
 from __future__ import annotations
 
-from quorate.consensus.pre_vote import PreVoteReplica
+from quorate.consensus.api.records import Recovered
+from quorate.consensus.api.replica import NodeId, Receive, ReplicaConfig
+from quorate.consensus.common.pre_vote import PreVoteReplica
 from quorate.consensus.raft.candidate import Candidate
-from quorate.consensus.raft.core import Core
 from quorate.consensus.raft.follower import Follower
 from quorate.consensus.raft.leader import Leader
 from quorate.consensus.raft.messages import (
@@ -30,9 +31,8 @@ from quorate.consensus.raft.messages import (
     Vote,
     is_sane,
 )
-from quorate.consensus.records import Recovered
-from quorate.consensus.replica import NodeId, Receive, ReplicaConfig
-from quorate.random_source import RandomSource
+from quorate.consensus.raft.state import Core
+from quorate.runtime.random_source import RandomSource
 
 
 class RaftReplica(PreVoteReplica[Core]):

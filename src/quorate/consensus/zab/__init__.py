@@ -150,7 +150,7 @@ What ZooKeeper's specification notes leave open, and what holds here
 
 from __future__ import annotations
 
-from quorate.consensus.replica import ConsensusProtocol
+from quorate.consensus.api.replica import ConsensusProtocol
 from quorate.consensus.zab.hard_state import generation_of, state_at
 from quorate.consensus.zab.messages import AnyMessage
 from quorate.consensus.zab.replica import ZabReplica

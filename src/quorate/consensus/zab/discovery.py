@@ -12,9 +12,9 @@ without it.  Where none can be, the discovery has failed, and another server is 
 
 from __future__ import annotations
 
-from quorate.consensus.replica import NodeId
-from quorate.consensus.zab.core import Core
+from quorate.consensus.api.replica import NodeId
 from quorate.consensus.zab.messages import AckEpoch, FollowerInfo, NewEpoch, TakeOver, Vote
+from quorate.consensus.zab.state import Core
 
 
 class Discovery:

@@ -13,11 +13,10 @@ look for a leader: it finds them.
 
 from __future__ import annotations
 
-from quorate.consensus.base_follower import BaseFollower
-from quorate.consensus.membership import Configuration
-from quorate.consensus.records import Entry
-from quorate.consensus.replica import NodeId, SnapshotArrived
-from quorate.consensus.zab.core import Core
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.records import Entry
+from quorate.consensus.api.replica import NodeId, SnapshotArrived
+from quorate.consensus.common.base_follower import BaseFollower
 from quorate.consensus.zab.messages import (
     Ack,
     AckLeader,
@@ -31,6 +30,7 @@ from quorate.consensus.zab.messages import (
     Truncate,
     Vote,
 )
+from quorate.consensus.zab.state import Core
 
 
 class Follower(BaseFollower[Core]):

@@ -11,8 +11,8 @@ import struct
 
 import msgspec
 
-from quorate.consensus.records import InvalidState, check_state_format
-from quorate.consensus.replica import NodeId
+from quorate.consensus.api.records import InvalidState, check_state_format
+from quorate.consensus.api.replica import NodeId
 
 _LAYOUT = struct.Struct(">BQqQ")
 """Format version, accepted epoch, to whom it is promised (-1 for nobody), current epoch."""

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from quorate.consensus.progress import Flow, Progress
-from quorate.consensus.records import Entry
-from quorate.consensus.replica import NodeId
-from quorate.consensus.stable_leader import StableLeader
-from quorate.consensus.zab.core import Core
+from quorate.consensus.api.records import Entry
+from quorate.consensus.api.replica import NodeId
+from quorate.consensus.common.base_leader import StableLeader
+from quorate.consensus.common.progress import Flow, Progress
 from quorate.consensus.zab.messages import (
     Ack,
     AckEpoch,
@@ -24,6 +23,7 @@ from quorate.consensus.zab.messages import (
     Truncate,
     UpToDate,
 )
+from quorate.consensus.zab.state import Core
 
 
 class Leader(StableLeader[Core, Progress]):

@@ -21,9 +21,9 @@ from __future__ import annotations
 
 import msgspec
 
-from quorate.consensus.replica import NodeId
-from quorate.consensus.zab.core import Core
+from quorate.consensus.api.replica import NodeId
 from quorate.consensus.zab.messages import Notification, Vote
+from quorate.consensus.zab.state import Core
 
 
 class Looking:

@@ -12,11 +12,10 @@ Each change of role is one method here, so that they can be read one after anoth
 
 from __future__ import annotations
 
-from quorate.consensus.base_replica import BaseReplica
-from quorate.consensus.records import Recovered
-from quorate.consensus.replica import NodeId, Receive, ReplicaConfig
-from quorate.consensus.sanity import MAX_LEAP, STRANGERS_LEAP
-from quorate.consensus.zab.core import Core
+from quorate.consensus.api.records import Recovered
+from quorate.consensus.api.replica import NodeId, Receive, ReplicaConfig
+from quorate.consensus.common.base_replica import BaseReplica
+from quorate.consensus.common.validation import MAX_LEAP, STRANGERS_LEAP
 from quorate.consensus.zab.discovery import Discovery
 from quorate.consensus.zab.follower import Follower
 from quorate.consensus.zab.leader import Leader
@@ -41,7 +40,8 @@ from quorate.consensus.zab.messages import (
     ZabMessage,
     is_sane,
 )
-from quorate.random_source import RandomSource
+from quorate.consensus.zab.state import Core
+from quorate.runtime.random_source import RandomSource
 
 
 class ZabReplica(BaseReplica[Core]):

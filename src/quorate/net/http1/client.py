@@ -11,7 +11,7 @@ from typing import Final
 
 import h11
 
-from quorate.net.http1.plain import read_plain_answer, write_head
+from quorate.net.http1.fast_path import read_plain_answer, write_head
 
 MAX_ANSWER_BYTES: Final = 64 << 20
 READ_BYTES: Final = 1 << 16

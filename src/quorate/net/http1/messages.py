@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from quorate.net.principal import ANYBODY, Principal
+from quorate.security.principal import ANYBODY, Principal
 
 
 class Request(msgspec.Struct, frozen=True):

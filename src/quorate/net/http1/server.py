@@ -18,9 +18,7 @@ from typing import Final, cast
 
 import h11
 
-from quorate.net.accepting import listen, start_accepting
-from quorate.net.containment import report_contained
-from quorate.net.credentials import Credentials
+from quorate.net.http1.fast_path import PlainReader, write_plain
 from quorate.net.http1.messages import (
     TOO_MANY_CONNECTIONS,
     Answer,
@@ -34,13 +32,15 @@ from quorate.net.http1.messages import (
     json_answer,
     text_answer,
 )
-from quorate.net.http1.plain import PlainReader, write_plain
-from quorate.net.newcomers import Newcomers
-from quorate.net.own_turns import own_turns
-from quorate.net.principal import ANYBODY, Principal, principal_of
-from quorate.net.tls import Entrance
-from quorate.net.turns import Turns
-from quorate.net.unsent import Unsent
+from quorate.net.server.acceptor import listen, start_accepting
+from quorate.net.server.error_reporting import report_contained
+from quorate.net.server.input_scheduler import Turns
+from quorate.net.server.output_budget import Unsent
+from quorate.net.server.protocol_sniffer import Newcomers
+from quorate.net.server.standalone_input_scheduler import own_turns
+from quorate.net.tls.credentials import Credentials
+from quorate.net.tls.server import Entrance
+from quorate.security.principal import ANYBODY, Principal, principal_of
 
 _log = logging.getLogger(__name__)
 
@@ -217,7 +217,7 @@ class HttpConnection(asyncio.Protocol):
 
     def __init__(self, server: HttpServer) -> None:
         self.waits = False
-        """For its turn (`quorate.net.turns`)."""
+        """For its turn (`quorate.net.server.input_scheduler`)."""
         self._server = server
         self._options = server.options
         self._loop = asyncio.get_running_loop()
@@ -228,7 +228,7 @@ class HttpConnection(asyncio.Protocol):
         self._request: h11.Request | None = None
         self._plain_reader = PlainReader(MAX_HEAD_BYTES)
         self._plain = b""
-        """The request that is being answered, where h11 has not seen it (`quorate.net.http1.plain`)."""
+        """The request that is being answered, where h11 has not seen it (`quorate.net.http1.fast_path`)."""
         self._ahead = bytearray()
         """What has come behind it."""
         self._is_fresh = True
@@ -375,7 +375,7 @@ class HttpConnection(asyncio.Protocol):
             self._server.unsent.note(self, self._body_bytes + self._held_bytes + unread_bytes)
 
     def fall_behind(self) -> None:
-        """`quorate.net.unsent.Reader`."""
+        """`quorate.net.server.output_budget.Reader`."""
         if self._transport is not None:
             _log.info("closing %s:%d: it is slowest, and too much is held for all clients", self._host, self._port)
             self._transport.abort()

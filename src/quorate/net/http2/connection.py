@@ -18,7 +18,7 @@ import enum
 from collections import deque
 
 from quorate.net.http2 import frames, settings
-from quorate.net.http2.codes import ErrorCode, Violation
+from quorate.net.http2.errors import ErrorCode, Violation
 from quorate.net.http2.events import (
     AnswerReceived,
     ConnectionFailed,
@@ -34,10 +34,10 @@ from quorate.net.http2.events import (
     StreamReset,
     TrailersReceived,
 )
-from quorate.net.http2.framing import FrameReader, without_extras
+from quorate.net.http2.flow_control import ResponseForm, Sender, Stream
+from quorate.net.http2.frame_reader import FrameReader, without_extras
 from quorate.net.http2.headers import BlockDecoder, Headers
 from quorate.net.http2.limits import Budget, Limits
-from quorate.net.http2.sending import ResponseForm, Sender, Stream
 
 _EARNED_PER_FRAME = 4
 """What a useful DATA frame of ours may be answered with: two WINDOW_UPDATEs, a PING that measures the line, a spare."""

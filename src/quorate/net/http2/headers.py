@@ -10,8 +10,8 @@ from hpack import HPACKError, OversizedHeaderListError
 from hpack.hpack import encode_integer
 from hpack.table import HeaderTable
 
-from quorate.net.http2.codes import ErrorCode, Violation
-from quorate.net.http2.fields import FIELD_OVERHEAD_BYTES, Field, FieldDecoder, list_bytes
+from quorate.net.http2.errors import ErrorCode, Violation
+from quorate.net.http2.hpack_fast_path import FIELD_OVERHEAD_BYTES, Field, FieldDecoder, list_bytes
 from quorate.net.http2.limits import Limits
 
 _NAME = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+").fullmatch

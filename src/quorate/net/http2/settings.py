@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quorate.net.http2 import frames
-from quorate.net.http2.codes import ErrorCode, Violation
+from quorate.net.http2.errors import ErrorCode, Violation
 from quorate.net.http2.limits import Limits
 
 

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
 
+from quorate.services.api import DoorConfig, Group, Service
 from quorate.services.etcd.auth.tokens import SimpleTokens, Tokens
-from quorate.services.etcd.door import EtcdDoor
-from quorate.services.etcd.options import EtcdOptions
-from quorate.services.etcd.store import Store
-from quorate.services.interface import DoorConfig, Group, Service
+from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.frontend import EtcdDoor
+from quorate.services.etcd.store.store import Store
 
 MakeTokens: TypeAlias = Callable[[Store, Group], Tokens]
 

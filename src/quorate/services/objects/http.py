@@ -37,14 +37,14 @@ import msgspec
 
 from quorate.net.http1.messages import Answer, Answering, Coming, Request, json_answer
 from quorate.net.http1.server import HttpOptions, HttpServer
-from quorate.net.principal import OBSERVER_DENIED, Principal, Proof
-from quorate.objects.asking import MAX_KEY_BYTES
-from quorate.objects.messages import Call, Catalogue, ObjectName, Problem
-from quorate.objects.requests import MAX_TIMEOUT_S
-from quorate.pages import read_page
-from quorate.services.interface import DoorConfig, Freshness, Level
-from quorate.services.objects.auditing import audited
-from quorate.services.objects.outcome import Outcome, outcome_of, unavailable
+from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
+from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem
+from quorate.objects.protocol.request_id import MAX_TIMEOUT_S
+from quorate.security.principal import OBSERVER_DENIED, Principal, Proof
+from quorate.services.api import DoorConfig, Freshness, Level
+from quorate.services.objects.audit import audited
+from quorate.services.objects.execution.result import Outcome, outcome_of, unavailable
+from quorate.web import read_page
 
 _log = logging.getLogger(__name__)
 
@@ -88,7 +88,7 @@ _LOOK: Final = Call("", b"{}")
 
 
 class Engine(Protocol):
-    """What carries requests out: `quorate.services.objects.door.ObjectsDoor`."""
+    """What carries requests out: `quorate.services.objects.frontend.ObjectsDoor`."""
 
     @property
     def catalogue(self) -> Catalogue | None:
@@ -165,7 +165,7 @@ class HttpFront:
         """No class has a name that begins with a dash, as their paths do."""
         self._lists = {level: asyncio.Semaphore(LISTS_AT_ONCE) for level in Level}
         self._manner: _Manner | None = None
-        """Of the last call.  The next one mostly has the same headers (`quorate.net.http1.plain.PlainReader`)."""
+        """Of the last call.  The next one mostly has the same headers (`quorate.net.http1.fast_path.PlainReader`)."""
 
     async def start(self) -> None:
         """Raises OSError where the address cannot be listened on."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from quorate.objects.interface import Worker
-from quorate.services.interface import DoorConfig, Group, Service
-from quorate.services.objects.door import Front, ObjectsDoor
-from quorate.services.objects.quota import OpaqueKeyLimits
-from quorate.services.objects.store import Store
+from quorate.objects.protocol.worker_api import Worker
+from quorate.services.api import DoorConfig, Group, Service
+from quorate.services.objects.execution.quota import OpaqueKeyLimits
+from quorate.services.objects.frontend import Front, ObjectsDoor
+from quorate.services.objects.store.store import Store
 
 
 def make_service(

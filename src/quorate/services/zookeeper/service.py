@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from quorate.services.interface import Service
-from quorate.services.zookeeper.door import ZooKeeperDoor
-from quorate.services.zookeeper.session import SessionTimeouts
-from quorate.services.zookeeper.store import Store
+from quorate.services.api import Service
+from quorate.services.zookeeper.frontend import ZooKeeperDoor
+from quorate.services.zookeeper.store.session import SessionTimeouts
+from quorate.services.zookeeper.store.store import Store
 
 
 def make_service(session_timeouts: SessionTimeouts) -> Service:

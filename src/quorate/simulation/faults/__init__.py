@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from quorate.simulation.faults.base import Fault, Setting
+from quorate.simulation.faults.client_burst import Hurry
 from quorate.simulation.faults.clocks import ClockJump, ClockSkew
-from quorate.simulation.faults.coups import Coup
 from quorate.simulation.faults.crashes import Crash, CrashAmidRead, Pause, PowerLoss, PowerLossInOperation, Stop
 from quorate.simulation.faults.disks import (
     Corruption,
@@ -17,7 +17,7 @@ from quorate.simulation.faults.disks import (
     PowerLossAmidNames,
     SlowDisk,
 )
-from quorate.simulation.faults.hurry import Hurry
+from quorate.simulation.faults.leader_churn import Coup
 from quorate.simulation.faults.members import MEMBER_FAULTS
 from quorate.simulation.faults.network import Delay, Duplication, Loss, MessageLoss, Reordering, Resets, SplitReads
 from quorate.simulation.faults.partitions import Bridge, ClientCut, Flapping, Halves, Isolation, OneWay

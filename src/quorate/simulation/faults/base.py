@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from random import Random
 from typing import Protocol
 
-from quorate.simulation.conditions import End
-from quorate.simulation.plan import Injection
-from quorate.simulation.world import World
+from quorate.simulation.harness.fault_state import End
+from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.runtime.plan import Injection
 
 
 @dataclass(frozen=True, slots=True)

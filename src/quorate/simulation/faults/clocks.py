@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from random import Random
 
-from quorate.simulation.cluster import host_of
-from quorate.simulation.conditions import End
 from quorate.simulation.faults.base import Setting, all_of
-from quorate.simulation.plan import Injection
-from quorate.simulation.world import World
+from quorate.simulation.harness.cluster import host_of
+from quorate.simulation.harness.fault_state import End
+from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.runtime.plan import Injection
 
 
 class ClockSkew:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from functools import partial
 from random import Random
 
-from quorate.simulation.cluster import host_of
-from quorate.simulation.conditions import End
 from quorate.simulation.faults.base import Setting, all_of
-from quorate.simulation.machine import Machine
-from quorate.simulation.plan import Injection
-from quorate.simulation.world import World
+from quorate.simulation.harness.cluster import host_of
+from quorate.simulation.harness.fault_state import End
+from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.runtime.machine import Machine
+from quorate.simulation.runtime.plan import Injection
 
 DOWN_S = (0.05, 5.0)
 AT_ONCE_S = 0.01

@@ -6,14 +6,14 @@ import math
 from functools import partial
 from random import Random
 
-from quorate.simulation.conditions import End
-from quorate.simulation.disk import SimulatedDisk
 from quorate.simulation.faults.base import Setting, all_of
-from quorate.simulation.plan import Injection
-from quorate.simulation.world import World
-from quorate.storage.identity import FILE_NAME as IDENTITY_FILE
-from quorate.storage.log_blocks import Block, SegmentHeader, durable_claims_after
-from quorate.storage.log_segments import read_segment_header, read_whole, segment_path, segment_sequences, walk
+from quorate.simulation.harness.fault_state import End
+from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.plan import Injection
+from quorate.storage.datadir.metadata import FILE_NAME as IDENTITY_FILE
+from quorate.storage.wal.format import Block, SegmentHeader, durable_claims_after
+from quorate.storage.wal.segments import read_segment_header, read_whole, segment_path, segment_sequences, walk
 
 LOG_FOLDER, SNAPSHOT_FOLDER = "log", "snapshots"
 

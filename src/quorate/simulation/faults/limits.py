@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from quorate.simulation.faults import FAULTS
-from quorate.simulation.plan import Injection
+from quorate.simulation.runtime.plan import Injection
 
 NO_TARGET = frozenset({"leader-churn", "add-member", "write-burst"})
 """They find their victims themselves."""

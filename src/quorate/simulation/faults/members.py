@@ -1,21 +1,21 @@
 """Members that come and go, leaderships that are handed over, and folders that are lost.
 
-What is asked for is asked as a person would (`simulation.operator`), again and again until it is done or the fault
-is over.  A change that was decided goes on by itself after that, as it does in production.
+What is asked for is asked as a person would (`simulation.harness.operator`), again and again until it is done or the
+fault is over.  A change that was decided goes on by itself after that, as it does in production.
 """
 
 from __future__ import annotations
 
 from random import Random
 
-from quorate.consensus.membership import Configuration
-from quorate.node.protocols import CLUSTER_GROUP
-from quorate.services.cluster.commands import Add, Promote, Remove
-from quorate.simulation.cluster import SERVICE_GROUP, host_of
-from quorate.simulation.conditions import End
+from quorate.consensus.api.membership import Configuration
+from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.services.membership.commands import Add, Promote, Remove
 from quorate.simulation.faults.base import Setting, again_and_again, all_of
-from quorate.simulation.plan import Injection
-from quorate.simulation.world import World
+from quorate.simulation.harness.cluster import SERVICE_GROUP, host_of
+from quorate.simulation.harness.fault_state import End
+from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.runtime.plan import Injection
 
 ASK_AGAIN_S = 0.3
 CHANGE_S = (3.0, 12.0)

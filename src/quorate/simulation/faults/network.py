@@ -6,11 +6,11 @@ import math
 from collections.abc import Iterator
 from random import Random
 
-from quorate.simulation.cluster import host_of
-from quorate.simulation.conditions import End
 from quorate.simulation.faults.base import Setting, again_and_again, all_of
-from quorate.simulation.plan import Injection
-from quorate.simulation.world import World
+from quorate.simulation.harness.cluster import host_of
+from quorate.simulation.harness.fault_state import End
+from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.runtime.plan import Injection
 
 
 def _drawn_evenly_by_size(random: Random, low: float, high: float) -> float:

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from random import Random
 
-from quorate.simulation.cluster import host_of
-from quorate.simulation.conditions import End
 from quorate.simulation.faults.base import Setting, again_and_again
-from quorate.simulation.plan import Injection
-from quorate.simulation.world import World
+from quorate.simulation.harness.cluster import host_of
+from quorate.simulation.harness.fault_state import End
+from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.runtime.plan import Injection
 
 LENGTH_S = (0.3, 7.0)
 WITH_CLIENTS = 1.0

@@ -5,10 +5,10 @@ from __future__ import annotations
 from random import Random
 
 from quorate.node.node import Node
-from quorate.simulation.conditions import End
 from quorate.simulation.faults.base import Setting
-from quorate.simulation.plan import Injection
-from quorate.simulation.world import World
+from quorate.simulation.harness.fault_state import End
+from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.runtime.plan import Injection
 
 
 class Snapshot:

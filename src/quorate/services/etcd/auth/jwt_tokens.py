@@ -23,10 +23,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from quorate.services.etcd.auth.accounts import Accounts
-from quorate.services.etcd.auth.records import User
 from quorate.services.etcd.auth.tokens import Claim
-from quorate.services.etcd.errors import EtcdError, Refusal
+from quorate.services.etcd.store.auth_records import User
+from quorate.services.etcd.store.auth_store import Accounts
+from quorate.wire.etcd.errors import EtcdError, Refusal
 
 DEFAULT_TTL: Final = "5m"
 METHODS: Final = frozenset(

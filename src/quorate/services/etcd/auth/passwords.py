@@ -18,11 +18,11 @@ from typing import Any, Final, NamedTuple
 
 import bcrypt
 
-from quorate.net.errors import ContainedError
-from quorate.net.grpc.calls import Call
+from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
-from quorate.random_source import RandomSource
-from quorate.services.etcd.errors import EtcdError, Refusal
+from quorate.net.server.errors import ContainedError
+from quorate.runtime.random_source import RandomSource
+from quorate.wire.etcd.errors import EtcdError, Refusal
 
 MAX_BYTES: Final = 72
 """bcrypt looks at no more."""

@@ -14,8 +14,8 @@ from struct import Struct
 from struct import error as struct_error
 from typing import Final, NamedTuple, Protocol
 
-from quorate.services.etcd.auth.accounts import Accounts
-from quorate.services.etcd.auth.records import User
+from quorate.services.etcd.store.auth_records import User
+from quorate.services.etcd.store.auth_store import Accounts
 
 _HEAD: Final = Struct(">QQ")
 """When it was given out; revision of users and roles then."""

@@ -7,8 +7,8 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from quorate.net.grpc.calls import Call, ServerOptions, StreamHandler, Streaming
-from quorate.net.grpc.chunked import ChunkedMessage
+from quorate.net.grpc.api import Call, ServerOptions, StreamHandler, Streaming
+from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.headers import parse_timeout
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.net.http1.messages import Request
@@ -19,7 +19,7 @@ METADATA: Final = "grpc-metadata-"
 
 
 class HttpCall:
-    """`quorate.net.grpc.calls.Call`.  What is sent waits here until it is fetched."""
+    """`quorate.net.grpc.api.Call`.  What is sent waits here until it is fetched."""
 
     def __init__(self, request: Request) -> None:
         """Raises GrpcError."""

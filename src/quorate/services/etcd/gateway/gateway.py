@@ -14,16 +14,16 @@ from typing import Final
 
 import msgspec
 
-from quorate.net.grpc.calls import Method, StreamHandler, Streaming, Unary
-from quorate.net.grpc.chunked import ChunkedMessage
+from quorate.net.grpc.api import Method, StreamHandler, Streaming, Unary
+from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.headers import unknown_path
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.net.http1.messages import Answer, Answering, Reply, Request, Stream, text_answer
 from quorate.services.etcd.gateway.call import HttpCall
-from quorate.services.etcd.gateway.pace import PIECE_US, Pace
-from quorate.services.etcd.gateway.reading import MAX_ELEMENTS, Unreadable, count_elements, encode, values_of
+from quorate.services.etcd.gateway.cpu_budget import PIECE_US, Pace
+from quorate.services.etcd.gateway.json_decode import MAX_ELEMENTS, Unreadable, count_elements, encode, values_of
+from quorate.services.etcd.gateway.json_encode import MessageWindow, write
 from quorate.services.etcd.gateway.routes import Route, make_routes
-from quorate.services.etcd.gateway.writing import MessageWindow, write
 
 JSON: Final = "application/json"
 FOREIGN: Final = (

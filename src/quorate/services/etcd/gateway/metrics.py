@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from quorate.consensus.replica import Role
-from quorate.net.grpc.server import GrpcServer
+from quorate.consensus.api.replica import Role
+from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code
-from quorate.services.etcd.header import HeaderWriter
-from quorate.services.etcd.store import Store
-from quorate.services.etcd.submissions import Submissions
-from quorate.services.interface import Group, NodeFigures
+from quorate.services.api import Group, NodeFigures
+from quorate.services.etcd.common.response_header import HeaderWriter
+from quorate.services.etcd.pipeline.write_queue import Submissions
+from quorate.services.etcd.store.store import Store
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric

@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from quorate.services.etcd import etcd_pb2
-from quorate.services.etcd.gateway.writing import Shape
+from quorate.services.etcd.gateway.json_encode import Shape
+from quorate.wire.etcd import etcd_pb2
 
 
 class Route(NamedTuple):

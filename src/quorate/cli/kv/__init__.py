@@ -1,0 +1,1 @@
+"""Commands that use a cluster: keys, watches, locks and elections."""

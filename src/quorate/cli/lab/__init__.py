@@ -1,0 +1,1 @@
+"""Commands that simulate, check and compare consensus protocols."""

@@ -1,0 +1,82 @@
+"""Finds nodes that are more open than their peers.
+
+Every node serves all data, so a cluster is only as secure as its most open node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from types import MappingProxyType
+from typing import Final
+
+from quorate.cli.common.admin_client import NodeStatus
+from quorate.cli.common.cluster_status import ClusterView
+
+_CREDENTIALS: Final = frozenset({"certificate", "secret", "token", "login"})
+_WITHOUT: Final = MappingProxyType(
+    {
+        "certificate": "accepts connections without a certificate (see tls.client_ca, tls.ca and insecure)",
+        "secret": "accepts peers without the cluster secret (see secret_file)",
+        "token": "accepts callers without a token (see objects.token_file)",
+        "login": "accepts requests without credentials (see tls.ca and admin.operator_token_file)",
+        "tls": "accepts unencrypted connections (see [tls] and insecure)",
+        "loopback": "accepts unauthenticated connections from other machines (see [listen])",
+    }
+)
+"""Protection -> what a listener does without it, most serious first."""
+
+
+def more_open(view: ClusterView) -> list[str]:
+    """Return one message for each listener that lacks a protection which the same listener has on another node."""
+    statuses = view.statuses()
+    # A node without TLS cannot report its protections to a command that uses TLS.
+    with_tls = [status.node for status in statuses if "tls" in status.protections.get("admin", ())]
+    messages = [
+        f"node {node.node} is more open than {_nodes(with_tls)}: its admin port {_WITHOUT['tls']}. "
+        "Its other ports could not be checked"
+        for node in view.nodes
+        if node.lacks_tls and with_tls
+    ]
+    for status in statuses:
+        for listener, own in status.protections.items():
+            for protection, consequence in _WITHOUT.items():
+                stricter = [other.node for other in statuses if protection in other.protections.get(listener, ())]
+                if stricter and _is_missing(protection, listener, own):
+                    messages.append(
+                        f"node {status.node} is more open than {_nodes(stricter)}: its {listener} port {consequence}"
+                    )
+                    break
+    return messages
+
+
+def extra_cas(statuses: Sequence[NodeStatus]) -> list[str]:
+    """Return one message for each node that trusts a CA which another node does not trust on the same listener."""
+    messages = []
+    for status in statuses:
+        stricter = [
+            other.node
+            for other in statuses
+            if any(
+                (theirs := other.trusted_cas.get(listener)) and not set(own) <= set(theirs)
+                for listener, own in status.trusted_cas.items()
+            )
+        ]
+        if stricter:
+            messages.append(
+                f"node {status.node} is more open than {_nodes(stricter)}: it trusts another certificate authority. "
+                "Unless a rotation is in progress, give all nodes the same tls.ca and tls.client_ca"
+            )
+    return messages
+
+
+def _is_missing(protection: str, listener: str, own: Collection[str]) -> bool:
+    if protection in own:
+        return False
+    if protection == "loopback":
+        return _CREDENTIALS.isdisjoint(own)
+    # An admin listener on a loopback address accepts plaintext even if it has TLS.
+    return not (protection == "tls" and listener == "admin" and "loopback" in own)
+
+
+def _nodes(nodes: Sequence[int]) -> str:
+    return f"node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))}"

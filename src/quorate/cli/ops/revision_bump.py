@@ -1,0 +1,60 @@
+"""The options that `quorate snapshot restore` and `quorate recover` share, and what they report about them."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from quorate.node.config.config import DEFAULT_REVISION_BUMP
+
+MAX_REVISION_BUMP = 10**15
+"""Keeps revisions below 2**53, the largest integer that JavaScript clients read exactly."""
+
+
+def revision_bump_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command the argument `revision_bump`."""
+
+    @click.option(
+        "--bump-revision",
+        "revision_bump",
+        type=click.IntRange(0, MAX_REVISION_BUMP),
+        default=DEFAULT_REVISION_BUMP,
+        show_default=True,
+        metavar="N",
+        help="Advance revisions and zxids by N, which must exceed the number of lost writes, and force clients to "
+        "read the state again. Use 0 only if no write was lost: it keeps etcd's history and ZooKeeper's sessions.",
+    )
+    @click.option(
+        "--mark-compacted",
+        is_flag=True,
+        help="Mark the new etcd revision as compacted, as in etcdutl. Always on unless --bump-revision is 0.",
+    )
+    @functools.wraps(command)
+    def with_options(revision_bump: int, mark_compacted: bool, **rest: Any) -> None:
+        if mark_compacted and not revision_bump:
+            raise click.UsageError("--mark-compacted needs a --bump-revision greater than 0")
+        command(revision_bump=revision_bump, **rest)
+
+    return with_options
+
+
+def describe_bump(services: tuple[str, ...], revision_bump: int) -> str:
+    """Return what the bump means for the clients of these services, as a paragraph followed by an empty line."""
+    effects = {
+        "etcd": "etcd: the revision is marked compacted, so a watch that resumes is cancelled and must list again",
+        "zookeeper": "ZooKeeper: all sessions have expired, and their ephemeral znodes are deleted",
+        "objects": "objects: every object has a new revision",
+    }
+    if not services:
+        return ""
+    if not revision_bump:
+        return "Revisions were not advanced. If a write was lost, fencing tokens repeat and clients stay stale.\n\n"
+    lines = "".join(f"- {effects[service]}\n" for service in services)
+    return (
+        f"Revisions were advanced by {revision_bump:,}, so fencing tokens keep growing.\n{lines}"
+        "If clients have already used another copy made from this data or from newer data, tokens can still go back.\n"
+        f"Start again with a larger amount than that copy had, for example --bump-revision {2 * revision_bump}.\n\n"
+    )

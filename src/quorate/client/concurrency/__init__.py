@@ -1,0 +1,1 @@
+"""Task, cancellation and thread helpers behind the asynchronous and blocking clients."""

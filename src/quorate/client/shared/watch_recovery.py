@@ -1,0 +1,133 @@
+"""Watches that notice when the history they rely on is gone.
+
+A watch can miss events for two reasons.  A compaction discards revisions that it has not received yet; the server then
+cancels it.  Or the cluster is restored from a backup and its revision goes backwards; the server then accepts the watch
+and stays silent until it reaches the old revision again.  In both cases the caller has to read the current state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from logging import INFO, WARNING, getLogger
+from typing import Final, Self
+
+from quorate.client.etcd.client import EtcdClient
+from quorate.client.etcd.errors import ClientClosed, EtcdClientError
+from quorate.client.shared.values import key_text
+from quorate.errors import Compacted
+from quorate.wire.etcd.messages import RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchResponse
+
+LOG: Final = getLogger("quorate.client")
+RETRY_DELAY_S: Final = 0.2
+
+
+async def read_with_retries(etcd: EtcdClient, request: RangeRequest) -> RangeResponse:
+    """Repeat a read until it succeeds.
+
+    Raises:
+        ClientClosed: The client was closed.
+    """
+    while True:
+        try:
+            return await etcd.range(request)
+        except ClientClosed:
+            raise
+        except EtcdClientError as error:
+            LOG.log(INFO if error.is_transient else WARNING, "cannot read %s: %s", key_text(request.key), error)
+            await asyncio.sleep(RETRY_DELAY_S)
+
+
+async def wait_for_deletions(
+    etcd: EtcdClient,
+    key: bytes,
+    range_end: bytes,
+    revision: int,
+    is_enough: Callable[[set[bytes]], bool] = bool,
+) -> bool:
+    """Watch a key or range for deletions after `revision`, until `is_enough` accepts the keys of one response.
+
+    Returns:
+        False if a deletion may have been missed.  The caller must then read the keys and call this again.
+    """
+    connections = etcd.connections
+    watch = etcd.watch(
+        WatchCreateRequest(
+            key=key,
+            range_end=range_end,
+            start_revision=revision + 1,
+            filters=[WatchCreateRequest.NOPUT],
+            progress_notify=True,
+        )
+    )
+    try:
+        async for response in watch:
+            if response.events:
+                if is_enough({event.kv.key for event in response.events}):
+                    return True
+            elif response.canceled:
+                if not response.compact_revision:
+                    await asyncio.sleep(RETRY_DELAY_S)  # the server refuses the watch, so the caller polls
+            elif response.created and etcd.connections != connections:
+                # A resumed watch is not trusted.  The cluster may have been restored, and etcd before 3.5.16 drops a
+                # deletion at exactly the compacted revision without cancelling the watch (etcd issue 18089).
+                break
+    finally:
+        watch.cancel()
+    return False
+
+
+class CheckedWatch:
+    """An iterator over the responses of a watch that raises `Compacted` instead of skipping events."""
+
+    def __init__(self, etcd: EtcdClient, request: WatchCreateRequest, seen: ResponseHeader | None = None) -> None:
+        """`seen` is the header of the read whose result the watch continues."""
+        self._etcd = etcd
+        self._watch = etcd.watch(request)
+        self._cluster_id = seen.cluster_id if seen else 0
+        self._revision = seen.revision if seen else 0
+        """The highest revision that the cluster is known to have reached."""
+        self._unchecked: WatchResponse | None = None
+        """Kept here so that a cancelled `__anext__` loses no response."""
+        self._is_broken = False
+
+    def cancel(self) -> None:
+        """End the watch."""
+        self._watch.cancel()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> WatchResponse:
+        if self._is_broken:
+            raise StopAsyncIteration
+        if self._unchecked is None:
+            self._unchecked = await anext(self._watch)
+        response, header = self._unchecked, self._unchecked.header
+        if response.created and not response.canceled and await self._was_restored(header):
+            self._is_broken = True
+            self.cancel()
+            raise Compacted(
+                f"the cluster was restored or replaced: its revision is {header.revision}, and this watch had reached "
+                f"{self._revision}; read the keys again and start a new watch"
+            )
+        self._unchecked = None
+        if response.compact_revision:
+            raise Compacted(
+                f"the changes before revision {response.compact_revision} are no longer kept", response.compact_revision
+            )
+        self._cluster_id = self._cluster_id or header.cluster_id
+        self._revision = max(self._revision, header.revision)
+        return response
+
+    async def _was_restored(self, header: ResponseHeader) -> bool:
+        if self._cluster_id and header.cluster_id != self._cluster_id:
+            return True
+        if header.revision >= self._revision:
+            return False
+        # A follower that lags also reports an older revision.  Only a linearizable read tells the two apart.
+        try:
+            answer = await read_with_retries(self._etcd, RangeRequest(key=self._watch.request.key, count_only=True))
+        except ClientClosed:
+            raise StopAsyncIteration from None
+        return answer.header.revision < self._revision

@@ -1,0 +1,1 @@
+"""A low-level asyncio client for the ZooKeeper protocol."""

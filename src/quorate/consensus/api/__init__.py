@@ -1,0 +1,1 @@
+"""The types that a node and a consensus protocol exchange."""

@@ -1,0 +1,1 @@
+"""Code shared by Raft, Multi-Paxos and ZAB."""

@@ -1,0 +1,1 @@
+"""Building blocks shared by all listeners: accepting, input scheduling and output limits."""

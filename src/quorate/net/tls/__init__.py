@@ -1,0 +1,1 @@
+"""TLS contexts, credentials and the server-side TLS layer."""

@@ -1,0 +1,54 @@
+"""The part of a node that administrative operations use."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+from quorate.net.peer.handshake import Handshake, LocalIdentity
+from quorate.node.config.config import NodeConfig
+from quorate.node.membership.peer_status import Neighbours
+from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.leader_transfer import HandOvers
+from quorate.node.replication.snapshotter import Snapshotter
+from quorate.services.membership.frontend import ClusterDoor
+from quorate.services.membership.store import ClusterStore
+
+
+class NodeApi(Protocol):
+    """The view of a node that membership changes, leadership transfers and backups need.  `Node` implements it."""
+
+    config: NodeConfig
+    members: ClusterStore
+    cluster_door: ClusterDoor | None
+    handshake: Handshake
+    neighbours: Neighbours
+    hand_overs: HandOvers
+    snapshotter: Snapshotter
+
+    def groups(self) -> list[ReplicatedGroup]:
+        """Return the node's consensus groups.  The list is empty until the node has joined a cluster."""
+        ...
+
+    def local_identity(self) -> LocalIdentity:
+        """Return the identity that the node presents in peer handshakes."""
+        ...
+
+    def admin_of(self, node: int) -> str:
+        """Return the admin address of a member."""
+        ...
+
+    def ask_leader(self, group: ReplicatedGroup, leader: int, target: int) -> bool:
+        """Ask `leader` to transfer the group's leadership to `target`.  Return False if `leader` is not connected."""
+        ...
+
+    def start_snapshots(self) -> dict[str, Any]:
+        """Start a snapshot of each group that has changed since its last one, and return the JSON response."""
+        ...
+
+    def reset_longest_stop(self) -> dict[str, Any]:
+        """Reset the longest recorded event loop stall, and return a JSON response with its previous value."""
+        ...
+
+    def wall_ms(self) -> int:
+        """Return the Unix time in milliseconds."""
+        ...

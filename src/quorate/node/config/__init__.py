@@ -1,0 +1,1 @@
+"""Node configuration: its schema, parsing and validation."""

@@ -1,0 +1,1 @@
+"""The node's interface to its machine and its Python process."""

@@ -1,0 +1,1 @@
+"""Peer admission, peer status and membership reconciliation."""

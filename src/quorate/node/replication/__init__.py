@@ -1,0 +1,1 @@
+"""Runs consensus groups: proposing, persisting, sending, applying and snapshotting."""

@@ -1,0 +1,1 @@
+"""Authentication, authorization, TLS files and the audit log."""

@@ -1,0 +1,1 @@
+"""The programming model for user-defined objects and transactions."""

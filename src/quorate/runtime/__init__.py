@@ -1,0 +1,1 @@
+"""Low-level utilities used by all layers."""

@@ -1,0 +1,1 @@
+"""Certificates and the identities of clients and peers."""

@@ -1,0 +1,1 @@
+"""Configuration and response headers, used throughout the etcd service."""

@@ -1,0 +1,1 @@
+"""Request validation, and the queues for reads and writes."""

@@ -1,0 +1,31 @@
+"""Bounds the memory of compacted versions that only unsent responses still refer to."""
+
+from __future__ import annotations
+
+from weakref import WeakKeyDictionary
+
+from quorate.net.grpc.chunked_message import ChunkedMessage
+from quorate.services.etcd.store.store import Store
+from quorate.wire.etcd.errors import EtcdError
+
+
+class UnsentResponses:
+    """Tracks responses that refer to stored versions until the client has read them."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._messages: WeakKeyDictionary[ChunkedMessage, int] = WeakKeyDictionary()
+        """Response -> `Store.released_bytes` when it was built, oldest first."""
+
+    def add(self, message: ChunkedMessage) -> None:
+        if message.size_bytes > message.held_bytes:
+            self._messages[message] = self._store.released_bytes
+
+    def abort_outdated(self) -> None:
+        """Abort each response that has been waiting while more than the quota was compacted."""
+        oldest = self._store.released_bytes - self._store.quota_bytes
+        for message, released_bytes in list(self._messages.items()):
+            if released_bytes >= oldest:
+                return
+            message.abort(*EtcdError.TIMEOUT.value)
+            del self._messages[message]

@@ -1,0 +1,1 @@
+"""The gRPC handlers and interceptors of the etcd API."""

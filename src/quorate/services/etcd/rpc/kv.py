@@ -1,0 +1,105 @@
+"""The calls of the KV service: checked, then proposed or read."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from quorate.net.grpc.api import Call
+from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES
+from quorate.services.etcd.pipeline import validation
+from quorate.services.etcd.pipeline.decode import UnaryHandler, decode
+from quorate.services.etcd.pipeline.proposer import Proposer
+from quorate.services.etcd.pipeline.read_queue import Reads
+from quorate.services.etcd.store import commands
+from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.txn import is_read_only, most_put_bytes, put_bytes
+from quorate.wire.etcd.errors import EtcdError
+from quorate.wire.etcd.etcd_pb2 import (
+    CompactionRequest,
+    DeleteRangeRequest,
+    PutRequest,
+    RangeRequest,
+    TxnRequest,
+)
+from quorate.wire.etcd.fast_encode import read_two_fields
+
+_KEY_FIELD = 0x0A
+
+
+class KeyCalls:
+    """Handlers of unary methods: `handle(call, message)`."""
+
+    def __init__(self, store: Store, proposer: Proposer, reads: Reads, max_txn_ops: int) -> None:
+        self._store = store
+        self._proposer = proposer
+        self._reads = reads
+        self._max_txn_ops = max_txn_ops
+
+    def methods(self) -> Mapping[str, UnaryHandler]:
+        return {
+            "/etcdserverpb.KV/Range": self.range,
+            "/etcdserverpb.KV/Put": self.put,
+            "/etcdserverpb.KV/DeleteRange": self.delete_range,
+            "/etcdserverpb.KV/Txn": self.txn,
+            "/etcdserverpb.KV/Compact": self.compact,
+        }
+
+    def put(self, call: Call, message: bytes) -> None:
+        if self._store.lacks_space(VERSION_OVERHEAD_BYTES + len(message)):
+            call.fail(*EtcdError.NO_SPACE.value)
+            return
+        plain = read_two_fields(message, 0)
+        if plain is not None and plain[0]:
+            # A key and a value, and nothing else: there is nothing to check.
+            self._proposer.propose(commands.PUT + message, call)
+            return
+        request = decode(PutRequest, call, message)
+        if request is not None and _passes(call, validation.check_put(request)):
+            self._proposer.propose(commands.PUT + message, call)
+
+    def delete_range(self, call: Call, message: bytes) -> None:
+        request = decode(DeleteRangeRequest, call, message)
+        if request is not None and _passes(call, validation.check_delete_range(request)):
+            self._proposer.propose(commands.DELETE_RANGE + message, call)
+
+    def compact(self, call: Call, message: bytes) -> None:
+        if decode(CompactionRequest, call, message) is not None:
+            self._proposer.propose(commands.COMPACT + message, call)
+
+    def range(self, call: Call, message: bytes) -> None:
+        size_bytes = len(message)
+        if self._store.is_halted:
+            call.fail(*EtcdError.CORRUPT.value)
+            return
+        if 2 < size_bytes < 130 and message[0] == _KEY_FIELD and message[1] == size_bytes - 2:
+            # Nothing but a key of at most 127 bytes: the commonest read needs no decoding.
+            self._reads.add(call, message[2:], self._store.get, size_bytes)
+            return
+        request = decode(RangeRequest, call, message)
+        if request is None or not _passes(call, validation.check_range(request)):
+            return
+        add = self._reads.add_serializable if request.serializable else self._reads.add
+        add(call, request, self._store.answer_range, size_bytes)
+
+    def txn(self, call: Call, message: bytes) -> None:
+        request = decode(TxnRequest, call, message)
+        if request is None or not _passes(call, validation.check_txn(request, self._max_txn_ops)):
+            return
+        if self._store.lacks_space(most_put_bytes(len(message))):
+            # Only now it is worth to look at each put.
+            cost_bytes = put_bytes(request)
+            if cost_bytes and self._store.lacks_space(cost_bytes):
+                call.fail(*EtcdError.NO_SPACE.value)
+                return
+        if not is_read_only(request) or self._store.is_halted:
+            self._proposer.propose(commands.TXN + message, call, self._store.estimate_cost(request))
+        else:
+            add = self._reads.add_serializable if validation.is_serializable(request) else self._reads.add
+            add(call, request, self._store.txn, len(message))
+
+
+def _passes(call: Call, error: EtcdError | None) -> bool:
+    if error is None:
+        return True
+    call.fail(*error.value)
+    return False

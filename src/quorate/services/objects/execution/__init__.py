@@ -1,0 +1,1 @@
+"""Routes, schedules and commits calls and transactions."""

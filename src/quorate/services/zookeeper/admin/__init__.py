@@ -1,0 +1,1 @@
+"""Four-letter commands, and the console's view of ZooKeeper data."""

@@ -1,0 +1,134 @@
+"""Deletes a znode or closes a session for an operator, through an in-process connection to the frontend."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final, cast
+
+from quorate.services.common.browse import HOLDER_CHANGED
+from quorate.services.zookeeper.server.connection import Connection
+from quorate.services.zookeeper.store.store import Store
+from quorate.wire.zookeeper.errors import ErrorCode
+from quorate.wire.zookeeper.jute import pack_buffer
+from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, ConnectRequest, Op
+
+PATIENCE_S: Final = 10.0
+SESSION_MS: Final = 10_000
+_ANY_VERSION: Final = (-1).to_bytes(4, "big", signed=True)
+
+
+class _Inside:
+    """A transport whose other end is in this process: what the door writes can be awaited."""
+
+    def __init__(self) -> None:
+        self._received = bytearray()
+        self._came = asyncio.Event()
+        self._is_closed = False
+
+    async def frame(self) -> bytes:
+        """The next one, without its length; empty where the door has hung up."""
+        while True:
+            length = int.from_bytes(self._received[:4], "big")
+            if len(self._received) >= 4 + length > 4:
+                frame = bytes(self._received[4 : 4 + length])
+                del self._received[: 4 + length]
+                return frame
+            if self._is_closed:
+                return b""
+            self._came.clear()
+            await self._came.wait()
+
+    # --- asyncio.Transport, as far as connections use it ---------------------------------------
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return ("console", 0) if name == "peername" else default
+
+    def write(self, data: bytes) -> None:
+        self._received += data
+        self._came.set()
+
+    def writelines(self, parts: list[bytes]) -> None:
+        self.write(b"".join(parts))
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None: ...
+
+    def pause_reading(self) -> None: ...
+
+    def resume_reading(self) -> None: ...
+
+    def is_closing(self) -> bool:
+        return self._is_closed
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._came.set()
+
+    abort = close
+
+
+async def delete(create_connection: Callable[[], Connection], path: bytes) -> str | None:
+    """Why not, if it was not deleted."""
+    inside, connection = _Inside(), create_connection()
+    connection.connection_made(cast(asyncio.Transport, inside))
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            connection.data_received(pack_buffer(ConnectRequest(0, SESSION_MS, 0, bytes(PASSWORD_BYTES)).encode()))
+            if not await inside.frame():
+                return "no leader takes writes now"
+            request = _head(1, Op.DELETE) + pack_buffer(path) + _ANY_VERSION
+            connection.data_received(pack_buffer(request) + pack_buffer(_head(2, Op.CLOSE_SESSION)))
+            reply = await inside.frame()
+            await inside.frame()
+            if len(reply) < 16:
+                return "whether it was deleted is unknown: the leader was lost meanwhile"
+            code = ErrorCode(int.from_bytes(reply[12:16], "big", signed=True))
+            return None if code is ErrorCode.OK else code.name.lower().replace("_", " ")
+    except TimeoutError:
+        return "there was no answer in time; it may still be deleted"
+    finally:
+        connection.connection_lost(None)
+
+
+async def close_session(
+    create_connection: Callable[[], Connection], store: Store, session_id: int, is_holder: Callable[[], bool]
+) -> str | None:
+    """Take over a lock holder's session and close it.  Its client is told that the session has expired.
+
+    Args:
+        create_connection: Returns a new connection to this node's frontend.
+        store: This node's store.
+        session_id: The session to close.
+        is_holder: Returns whether the session still holds the lock.
+
+    Returns:
+        None on success, otherwise the reason.
+    """
+    session = store.sessions.get(session_id)
+    if session is None or not is_holder():
+        return HOLDER_CHANGED
+    inside, connection = _Inside(), create_connection()
+    connection.connection_made(cast(asyncio.Transport, inside))
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            connect = ConnectRequest(0, session.timeout_ms, session_id, session.password)
+            connection.data_received(pack_buffer(connect.encode()))
+            if not await inside.frame():
+                return "the cluster has no leader; try again"
+            # The takeover went through the log, so this node is up to date, and the client cannot write meanwhile.
+            if not is_holder():
+                return HOLDER_CHANGED
+            connection.data_received(pack_buffer(_head(1, Op.CLOSE_SESSION)))
+            await inside.frame()
+            return "the session may still be open: check the lock, and try again" if is_holder() else None
+    except TimeoutError:
+        return "there was no answer in time; the lock may still be released"
+    finally:
+        connection.connection_lost(None)
+
+
+def _head(xid: int, op: Op) -> bytes:
+    return xid.to_bytes(4, "big") + int(op).to_bytes(4, "big", signed=True)

@@ -1,0 +1,1 @@
+"""Client connections, sessions, watches and request handling."""

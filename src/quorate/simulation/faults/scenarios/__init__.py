@@ -1,0 +1,1 @@
+"""Scripted sequences of faults that random schedules rarely produce."""

@@ -1,0 +1,1 @@
+"""The simulated cluster, and the interfaces that workloads and faults use."""

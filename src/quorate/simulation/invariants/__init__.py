@@ -1,0 +1,1 @@
+"""Safety invariants that are checked during a simulated run."""

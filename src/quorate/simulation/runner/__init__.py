@@ -1,0 +1,1 @@
+"""Runs seeds and campaigns, shrinks failures and reports results."""

@@ -1,0 +1,1 @@
+"""The simulated event loop, machines, network and disks."""

@@ -1,0 +1,1 @@
+"""Traces of simulated runs, and space-time diagrams."""

@@ -1,0 +1,1 @@
+"""Client workloads for each simulated service."""

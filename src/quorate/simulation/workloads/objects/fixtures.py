@@ -1,0 +1,75 @@
+"""What the objects of a simulated run can do.
+
+A *cell* holds the ids of the requests that changed it, in their order.  So it says which version of it each request
+made: how many ids there were then.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from quorate.errors import ObjectError
+from quorate.objects.model.object import Object
+from quorate.objects.model.transaction import Transaction, transaction
+from quorate.simulation.workloads.objects.deletion_checker import GRAVE, LEAF
+from quorate.simulation.workloads.objects.journals import Journal, append_in_transaction
+
+
+class Refusal(ObjectError):
+    """The request was rejected.  The argument maps each cell that it read to the version that it saw."""
+
+
+@dataclass
+class FollowUp:
+    """A touch that is scheduled as a task."""
+
+    id: str
+    key: str
+    after_s: float
+
+
+class Cell(Object):
+    """A log of the requests that changed it."""
+
+    log: list[str] = []  # noqa: RUF012, each object gets its own copy
+
+    def touch(self, id: str, then: FollowUp | None = None) -> int:
+        """Append the request id, schedule the follow-up if there is one, and return the new version."""
+        self.log.append(id)
+        if then is not None:
+            self.later(then.after_s).call(Cell.touch, then.key, then.id)
+        return len(self.log)
+
+    def touch_even(self, id: str, then: FollowUp | None = None) -> int:
+        """Like `touch`, but raise `Refusal` if the current version is odd."""
+        if len(self.log) % 2:
+            raise Refusal({self.key: len(self.log)})
+        return self.touch(id, then)
+
+    def look(self) -> int:
+        """Return the current version."""
+        return len(self.log)
+
+
+@transaction
+async def touch_all(t: Transaction, id: str, see: list[str], touch: list[str], refuse: int) -> dict[str, int]:
+    """Read the cells in `see`, touch those in `touch`, and return the versions that all of them had before."""
+    versions = {key: (await t.get(Cell, key)).look() for key in [*see, *touch]}
+    if sum(versions.values()) % refuse == 1:
+        raise Refusal(versions)
+    for key in touch:
+        (await t.get(Cell, key)).touch(id)
+    return versions
+
+
+@transaction
+async def bury(t: Transaction, id: str) -> int:
+    """Move the leaf's log to the grave and delete the leaf (see `lives`).  Return how many versions it had."""
+    grave, leaf = await t.get(Cell, GRAVE), await t.get(Cell, LEAF)
+    grave.log.extend([*leaf.log, id])
+    t.delete(leaf)
+    return len(leaf.log)
+
+
+SERVED: Final = (Cell, touch_all, bury, Journal, append_in_transaction)

@@ -1,0 +1,230 @@
+"""Simulated operating system processes for the objects worker.
+
+Everything above the operating system is production code: `WorkerPair`, the supervision in `WorkerProcess`, `Pipe`, the
+process's main loop `serve`, and `Runner`.  This module replaces the process, its socket and its shared memory.
+
+A simulated process runs on its node's event loop but has its own CPU.  Code runs instantly, and `spend` advances the
+process's clock ahead of the node's.  The node sees output and updates of the mark only when its own clock catches up,
+and the process reads no input until then.  To the node, the process is therefore blocked while a slow method runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+
+from quorate.objects.model.loader import Code
+from quorate.objects.protocol.messages import Send
+from quorate.objects.protocol.pipe import Pipe
+from quorate.objects.protocol.progress_marker import EXIT_ANEW, Mark
+from quorate.objects.worker.executor import World
+from quorate.objects.worker.main import EXIT_CANNOT_LOAD, serve
+from quorate.services.objects.workers.pool import WorkerPair
+from quorate.services.objects.workers.supervisor import WorkerOptions
+from quorate.simulation.runtime.loop import SimulatedLoop
+from quorate.simulation.runtime.machine import EPOCH_MS
+
+LIMIT_S: Final = 1.0
+"""The time limit for one method.  It is shorter than the default, so that it expires before a request's deadline."""
+
+_CURRENT: Final[ContextVar[SimulatedProcess]] = ContextVar("simulated worker process")
+
+
+@dataclass(slots=True)
+class Pace:
+    """The speed and reliability of simulated worker processes.  Changes also apply to running processes."""
+
+    longest_s: float = 0.0
+    """The maximum random CPU time for each step of user code, in addition to what the code spends itself."""
+    restarts: float = 0.0
+    """The probability that the process exits instead of reading its input."""
+    can_load: bool = True
+    """If false, new processes fail to load the code."""
+
+
+async def _accept(request: Send) -> int:
+    return 200
+
+
+def simulated_worker(code: Code, pace: Pace, post: Callable[[Send], Awaitable[int]] = _accept) -> WorkerPair:
+    """Return a production worker whose processes are simulated.  `post` handles outbound HTTP requests."""
+
+    async def spawn(options: WorkerOptions, pipe: Pipe) -> SimulatedProcess:
+        return SimulatedProcess(code, pace, post, options.limit_s, pipe)
+
+    return WorkerPair(WorkerOptions(Path("simulated.py"), LIMIT_S), spawn)
+
+
+def current_process() -> SimulatedProcess:
+    """Return the process in which the calling method or transaction runs."""
+    return _CURRENT.get()
+
+
+class _Socket(asyncio.Transport):
+    """One end of the connection between a node and its worker process."""
+
+    def __init__(self, write: Callable[[bytes], None], close: Callable[[], None]) -> None:
+        super().__init__()
+        self._write = write
+        self._close = close
+
+    def write(self, data: Any) -> None:
+        self._write(bytes(data))
+
+    def close(self) -> None:
+        self._close()
+
+
+class _DelayedMark(Mark):
+    """A mark whose updates become visible at the simulated time at which the process made them."""
+
+    def __init__(self, clock_s: Callable[[], float]) -> None:
+        super().__init__(-1)  # anonymous memory
+        self._clock_s = clock_s
+        self._updates: deque[tuple[float, tuple[int, int, int]]] = deque()
+        self._visible = self.read()
+
+    def beat(self) -> None:
+        super().beat()
+        self._updates.append((self._clock_s(), self.read()))
+
+    def read_at(self, time_s: float) -> tuple[int, int, int]:
+        while self._updates and self._updates[0][0] <= time_s:
+            _, self._visible = self._updates.popleft()
+        return self._visible
+
+
+class SimulatedProcess:
+    """One worker process.  It implements `ChildProcess` for the node, and `System` for the process's main loop."""
+
+    def __init__(
+        self, code: Code, pace: Pace, post: Callable[[Send], Awaitable[int]], limit_s: float, node_pipe: Pipe
+    ) -> None:
+        loop = asyncio.get_running_loop()
+        assert isinstance(loop, SimulatedLoop)
+        self.random: Final = Random(loop.machine.simulation.random.getrandbits(64))
+        """The source of nondeterminism for user code."""
+        self._loop: Final = loop
+        self._pace: Final = pace
+        self._node_pipe: Final = node_pipe
+        self._own_pipe: Pipe | None = None
+        self._input = bytearray()
+        self._busy_until_s = 0.0
+        self._mark: Final = _DelayedMark(self._clock_s)
+        self._exit_code: int | None = None
+        self._ended: Final = asyncio.Event()
+        self._context: Final = copy_context()
+        self._context.run(_CURRENT.set, self)
+        self._last_mark = self._mark.read()
+        node_pipe.connection_made(_Socket(self._receive, self.kill))
+        self._main: asyncio.Task[None] | None = None
+        if pace.can_load:
+            world = World(self.wall_ms, self.random.getrandbits, post, self._at_work, self._clock_s)
+            self._main = loop.create_task(serve(code, world, self._mark, limit_s, self))
+        else:
+            self.exit(EXIT_CANNOT_LOAD)
+
+    # --- for user code -----------------------------------------------------------------------
+
+    def spend(self, duration_s: float) -> None:
+        """Block the process for this long, as `time.sleep` would."""
+        self._busy_until_s = self._clock_s() + duration_s
+
+    def wall_ms(self) -> int:
+        """Return the true Unix time in milliseconds.
+
+        The clocks of simulated machines differ by many minutes.  A task that was dated by one of them might not become
+        due under the next leader before the run ends.
+        """
+        return EPOCH_MS + int((self._loop.machine.true_s() + self._clock_s() - self._loop.time()) * 1000)
+
+    def _clock_s(self) -> float:
+        return max(self._loop.time(), self._busy_until_s)
+
+    def _at_work(self, work: int, call: int) -> None:
+        self._mark.at_work(work, call)
+        if work:
+            self.spend(self.random.uniform(0.0, self._pace.longest_s))
+
+    # --- quorate.objects.worker.main.System ------------------------------------------------------
+
+    async def connect(self, pipe: Pipe) -> None:
+        self._own_pipe = pipe
+        pipe.connection_made(_Socket(self._send, lambda: pipe.connection_lost(None)))
+
+    def exit(self, code: int) -> None:
+        """End the process.  The calling code continues, but nothing that it does reaches the node."""
+        self._loop.call_at(self._clock_s(), self._end, code)
+        self.spend(LIMIT_S)
+
+    def fail(self, error: BaseException) -> None:
+        raise error  # a bug in the runner, which must fail the simulation
+
+    def exit_if_forked(self) -> None:
+        """Do nothing: simulated code cannot fork."""
+
+    def has_memory(self) -> bool:
+        return True
+
+    # --- quorate.services.objects.workers.supervisor.ChildProcess --------------------------------
+
+    async def wait(self) -> int:
+        await self._ended.wait()
+        assert self._exit_code is not None
+        return self._exit_code
+
+    def kill(self) -> None:
+        self._end(-signal.SIGKILL)
+
+    def close(self) -> None:
+        self.kill()
+
+    def read_mark(self) -> tuple[int, int, int]:
+        if self._exit_code is None:
+            self._last_mark = self._mark.read_at(self._loop.time())
+        return self._last_mark
+
+    def starved_s(self) -> float:
+        return 0.0
+
+    def _end(self, code: int) -> None:
+        if self._exit_code is None:
+            self.read_mark()
+            self._exit_code = code
+            self._ended.set()
+            self._node_pipe.connection_lost(None)
+            if self._main is not None:
+                self._main.cancel()
+
+    # --- the socket --------------------------------------------------------------------------
+
+    def _receive(self, data: bytes) -> None:
+        if not self._input:
+            self._loop.call_at(self._clock_s(), self._read_input, context=self._context)
+        self._input += data
+
+    def _read_input(self) -> None:
+        if self._exit_code is not None:
+            return
+        if self._busy_until_s > self._loop.time():
+            self._loop.call_at(self._busy_until_s, self._read_input, context=self._context)
+        elif self.random.random() < self._pace.restarts:
+            self.exit(EXIT_ANEW)
+        else:
+            assert self._own_pipe is not None, "the node sends nothing before it has the catalogue"
+            data, self._input = bytes(self._input), bytearray()
+            self._own_pipe.data_received(data)
+
+    def _send(self, data: bytes) -> None:
+        self._loop.call_at(self._clock_s(), self._deliver, data)
+
+    def _deliver(self, data: bytes) -> None:
+        if self._exit_code is None:
+            self._node_pipe.data_received(data)

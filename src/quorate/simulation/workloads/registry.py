@@ -1,0 +1,97 @@
+"""The services that the simulator knows, each with clients that use it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+
+from quorate.consensus.api.replica import NodeId
+from quorate.services.api import Service
+from quorate.simulation.harness.api import CampaignService, Workload
+from quorate.simulation.invariants.state_hash import StoreAgreement
+from quorate.simulation.runtime.plan import Plan
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.tracing.labels import describe_http2, describe_zookeeper
+from quorate.simulation.workloads.etcd.observed_store import ObservedStore as ObservedEtcdStore
+from quorate.simulation.workloads.etcd.observed_store import observed_etcd
+from quorate.simulation.workloads.etcd.workload import SimulatedEtcdWorkload
+from quorate.simulation.workloads.objects.workload import ObjectsUnderTest
+from quorate.simulation.workloads.recipes.workload import RecipesUnderTest
+from quorate.simulation.workloads.zookeeper.observed_store import ObservedStore, observed_zookeeper
+from quorate.simulation.workloads.zookeeper.workload import SimulatedZooKeeperWorkload
+
+
+class ZooKeeperUnderTest:
+    """The ZooKeeper door and store, used by our own asyncio client."""
+
+    name = "zookeeper"
+    clients_return = False
+    clients_hurry = True
+    required_coverage: tuple[str, ...] = (
+        *("sessions opened", "sessions expired", "sessions moved", "sessions left", "watches fired"),
+        *("locks acquired", "fenced uses refused", "ephemerals vanished", "containers vanished"),
+        *("ephemeral paths used again", "unknown outcomes", "many znodes at once", "many ephemerals at once"),
+    )
+
+    def service(self, node: NodeId, agreement: StoreAgreement) -> Service:
+        return observed_zookeeper(agreement, node)
+
+    def workload(self, simulation: Simulation, servers: list[str], plan: Plan) -> Workload:
+        return SimulatedZooKeeperWorkload(simulation, servers, plan)
+
+    def look(self, store: object) -> None:
+        assert isinstance(store, ObservedStore)
+        store.look()
+
+    def position(self, store: object) -> int:
+        assert isinstance(store, ObservedStore)
+        return store.zxid
+
+    def describe(self, data: bytes, from_client: bool) -> str:
+        return describe_zookeeper(data, from_client)
+
+
+class EtcdUnderTest:
+    """The etcd door and store, used by our own asyncio client."""
+
+    name = "etcd"
+    clients_return = False
+    clients_hurry = True
+    required_coverage: tuple[str, ...] = (
+        *("Range", "Put", "DeleteRange", "Txn", "Compaction", "txns succeeded", "txns failed", "reads of the past"),
+        *("Range refused: COMPACTED", "Range refused: FUTURE_REVISION", "Put refused: KEY_NOT_FOUND"),
+        *("Put refused: LEASE_NOT_FOUND", "unknown outcomes", "members changed"),
+        *("watches set", "watches resumed", "watches cancelled", "watches overtaken by compaction", "watch events"),
+        *("progress notified", "LeaseGrant", "LeaseTimeToLive", "LeaseLeases", "leases kept alive", "leases revoked"),
+        *("leases left", "leased keys deleted", "leases found to be over", "locks acquired"),
+        *("fenced writes done", "fenced writes refused", "fenced uses refused"),
+        *("values compared by order", "empty values compared", "missing keys compared", "requests refused at once"),
+        *("many keys at once", "locks by the server", "snapshots read", "hashes compared"),
+    )
+
+    def service(self, node: NodeId, agreement: StoreAgreement) -> Service:
+        return observed_etcd(agreement, node)
+
+    def workload(self, simulation: Simulation, servers: list[str], plan: Plan) -> Workload:
+        return SimulatedEtcdWorkload(simulation, servers, plan)
+
+    def look(self, store: object) -> None:
+        assert isinstance(store, ObservedEtcdStore)
+        store.look()
+
+    def position(self, store: object) -> int:
+        assert isinstance(store, ObservedEtcdStore)
+        return store.commands
+
+    def describe(self, data: bytes, from_client: bool) -> str:
+        return describe_http2(data)
+
+
+SERVICES: Mapping[str, CampaignService] = MappingProxyType(
+    {
+        "zookeeper": ZooKeeperUnderTest(),
+        "etcd": EtcdUnderTest(),
+        "recipes": RecipesUnderTest(EtcdUnderTest()),
+        "objects": ObjectsUnderTest(),
+    }
+)

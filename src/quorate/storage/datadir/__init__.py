@@ -1,0 +1,1 @@
+"""The metadata of a data directory, and atomic changes to its files."""

@@ -1,0 +1,1 @@
+"""Algorithms for teaching and analysis. Nodes and clients do not use them."""

@@ -1,0 +1,1 @@
+"""Protocol definitions shared by clients and servers."""

@@ -1,0 +1,1 @@
+"""Messages, encodings and errors of the etcd v3 API."""

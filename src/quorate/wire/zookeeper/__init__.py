@@ -1,0 +1,1 @@
+"""Records, encoding and error codes of the ZooKeeper protocol."""
