@@ -107,4 +107,4 @@ def test_pytest_starts_without_the_simulator() -> None:
     """The plugin is imported by every pytest run of everybody who has Quorate installed."""
     code = "import quorate.pytest_plugin, sys; print(sorted(m for m in sys.modules if 'quorate' in m))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "['quorate', 'quorate.pytest_plugin']"
+    assert done.stdout.strip() == "['quorate', 'quorate._version', 'quorate.pytest_plugin']"
