@@ -74,11 +74,11 @@ compile: $(VENV)/.stamp-dev
 
 .PHONY: crash
 crash: $(VENV)/.stamp-dev
-	QUORATE_CRASH_SECONDS=$${QUORATE_CRASH_SECONDS:-120} $(BIN)/pytest -s tests/processes/test_crash.py $(ARGS)
+	QUORATE_CRASH_SECONDS=$${QUORATE_CRASH_SECONDS:-120} $(BIN)/pytest -s tests/e2e/faults/test_crash.py $(ARGS)
 
 .PHONY: mutants
 mutants: $(VENV)/.stamp-dev
-	$(BIN)/python -m tests.mutants $(ARGS)
+	$(BIN)/python -m tests.mutation $(ARGS)
 
 # A change to the code changes what every seed does, so a campaign vouches only for the commit that it ran on.
 .PHONY: campaigns
@@ -106,7 +106,7 @@ soak: $(VENV)/.stamp-dev
 	done; done
 	$(BIN)/quorate simulate --service recipes --seed $(SOAK_SEED) --seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) --keep-going $(ARGS)
 	$(BIN)/quorate simulate --service objects --seed $(SOAK_SEED) --seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) --keep-going $(ARGS)
-	$(BIN)/python bench/steady.py --minutes $(SOAK_MINUTES)
+	$(BIN)/python bench/leader_stability.py --minutes $(SOAK_MINUTES)
 
 .PHONY: lint
 lint: $(VENV)/.stamp-dev

@@ -25,8 +25,8 @@ from statistics import median
 
 import msgspec
 
-from cluster import (
-    HERE,
+from harness.cluster import (
+    BENCH_DIR,
     BenchmarkError,
     Cluster,
     MissingPeer,
@@ -37,7 +37,7 @@ from cluster import (
     stop_process,
     wait_for_modes,
 )
-from etcd_cluster import EtcdCluster, etcd_mode
+from harness.etcd_cluster import EtcdCluster, etcd_mode
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "quorate-bench-clients"
 ENVIRONMENTS = {
@@ -104,7 +104,7 @@ class Contestant:
     def run(self, operation: str, callers: int, seconds: float) -> Load:
         """Raises BenchmarkError."""
         leader = next(at for at, mode in self.server.modes().items() if mode in ("leader", "standalone"))
-        command = [self.python, str(HERE / "client_load.py"), self.library, leader, operation]
+        command = [self.python, str(BENCH_DIR / "loadgen" / "client_load.py"), self.library, leader, operation]
         command += ["--callers", str(callers), "--seconds", str(seconds)]
         done = subprocess.run(command, capture_output=True, text=True)
         if done.returncode != 0:

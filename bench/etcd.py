@@ -27,11 +27,10 @@ from pathlib import Path
 import msgspec
 from google.protobuf.message import Message
 
-import fanout
-import h2load
-from cluster import BenchmarkError, Cluster, QuorateNodes, make_certificates, reported_errors, wait_idle
-from etcd_cluster import PUT, RANGE, TXN, Calls, EtcdCluster, etcd_mode, refused_is_an_error, status
-from h2load import Load, Shape
+from harness.cluster import BenchmarkError, Cluster, QuorateNodes, make_certificates, reported_errors, wait_idle
+from harness.etcd_cluster import PUT, RANGE, TXN, Calls, EtcdCluster, etcd_mode, refused_is_an_error, status
+from loadgen import h2load, watch_fanout
+from loadgen.h2load import Load, Shape
 from quorate.wire.etcd import etcd_pb2 as pb
 
 SMALL, LARGE = 100, 4096
@@ -165,8 +164,8 @@ def median(loads: Sequence[Load]) -> Load:
     return Load(*map(statistics.median, zip(*rows, strict=True)))
 
 
-def measure_fan_out(cluster: Cluster, watchers: int, seconds: float) -> fanout.FanOut:
-    found = fanout.measure(endpoint_of(cluster, "leader"), watchers, seconds)
+def measure_fan_out(cluster: Cluster, watchers: int, seconds: float) -> watch_fanout.FanOut:
+    found = watch_fanout.measure(endpoint_of(cluster, "leader"), watchers, seconds)
     print(
         f"{cluster.name:>8}  {watchers:,} watchers: {found.events_per_second:,.0f} events/s;"
         f" all told p50 {found.all_told_p50_us:,.0f} µs  p99 {found.all_told_p99_us:,.0f} µs",
@@ -238,11 +237,13 @@ def main() -> None:
     cases = chosen_cases(arguments.only, arguments.quick)
     fans_out = not arguments.quick if arguments.only is None else "watch" in arguments.only.split(",")
     fans_out = fans_out and not arguments.tls
-    if fans_out and arguments.watchers % fanout.CONNECTIONS:
-        raise BenchmarkError(f"--watchers {arguments.watchers}: they share {fanout.CONNECTIONS} connections evenly")
+    if fans_out and arguments.watchers % watch_fanout.CONNECTIONS:
+        raise BenchmarkError(
+            f"--watchers {arguments.watchers}: they share {watch_fanout.CONNECTIONS} connections evenly"
+        )
     if not cases and not fans_out:
         raise BenchmarkError(f"--only {arguments.only}: no such case; cases are named like put-100-8x32, and watch")
-    fans: dict[str, fanout.FanOut] = {}
+    fans: dict[str, watch_fanout.FanOut] = {}
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-etcd-", dir=arguments.data)))
         certificates = folder / "certificates" if arguments.tls else None

@@ -48,7 +48,7 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import ConnectionLoss, NodeExistsError, OperationTimeoutError, SessionExpiredError
 from kazoo.retry import KazooRetry
 
-from cluster import BenchmarkError, MissingPeer, QuorateNodes, ZooKeeperCluster, reported_errors, wait_caught_up
+from harness.cluster import BenchmarkError, MissingPeer, QuorateNodes, ZooKeeperCluster, reported_errors, wait_caught_up
 
 NODES = 3
 LOADS = {"moderate": (32, 1, 0.02), "full": (64, 8, 0.0)}
@@ -166,7 +166,7 @@ def load(endpoints: Sequence[str], name: str) -> Iterator[None]:
     sessions, window, pause_s = LOADS[name]
     options = {"--connections": sessions, "--window": window, "--pause": pause_s}
     arguments = [text for option, value in options.items() for text in (option, str(value))]
-    command = [sys.executable, str(Path(__file__).with_name("write_load.py")), *arguments, *endpoints]
+    command = [sys.executable, str(Path(__file__).parent / "loadgen" / "write_load.py"), *arguments, *endpoints]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     begun_s = time.monotonic()
     try:

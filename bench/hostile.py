@@ -35,12 +35,11 @@ from pathlib import Path
 import msgspec
 
 import quorate
-from attacks.catalogue import ATTACKS, Attack
-from attacks.objects_code import fill_some
-from bystander import Record, connect
-from cluster import (
+from attacks.catalog import ATTACKS, Attack
+from attacks.object_classes import fill_some
+from harness.cluster import (
     AUTHORITY,
-    HERE,
+    BENCH_DIR,
     BenchmarkError,
     LoadGenerator,
     QuorateNodes,
@@ -50,17 +49,18 @@ from cluster import (
     reported_errors,
     wait_idle,
 )
-from etcd_cluster import TXN, Calls, etcd_mode
-from figures import memory_mib
-from helper import Helper, deaf_to_interrupts
+from harness.etcd_cluster import TXN, Calls, etcd_mode
+from harness.helper_process import Helper, deaf_to_interrupts
+from harness.report import memory_mib
+from leader_stability import NodeSample, is_led, look_at
+from loadgen.bystander import Record, connect
 from objects import mode_of
 from quorate.wire.etcd import etcd_pb2 as pb
-from steady import NodeSample, is_led, look_at
 
 KEYS = 100_000
 KEYS_PER_TXN = 125
 OBJECTS_PER_TRANSACTION = 1_000
-OBJECTS_CODE = HERE / "attacks" / "objects_code.py"
+OBJECTS_CODE = BENCH_DIR / "attacks" / "object_classes.py"
 VALUE = b"v" * 100
 AFTER_S = 2.0
 """Bystanders go on for so long after an attack."""
@@ -242,7 +242,7 @@ def measure(attack: Attack, nodes: QuorateNodes, role: str, seconds: float) -> O
     with contextlib.ExitStack() as stack:
         attacker = stack.enter_context(Helper(["-m", "attacks", attack.name, endpoints[0]], niceness=10))
         bystanders = {
-            name: stack.enter_context(Helper(["bystander.py", attack.service, name, endpoint]))
+            name: stack.enter_context(Helper(["-m", "loadgen.bystander", attack.service, name, endpoint]))
             for name, endpoint in (("attacked", endpoints[0]), ("other", endpoints[-1]))
         }
         wait_idle()

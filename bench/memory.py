@@ -1,7 +1,7 @@
 """What a million znodes or keys cost a node: memory, stops of the loop, and the time of a restart.
 
     python bench/memory.py                     one node, 1,000 parents x 1,000 children, 100 bytes each
-    python bench/memory.py --service etcd      one node, 1,000,000 keys (see etcd_memory.py)
+    python bench/memory.py --service etcd      one node, 1,000,000 keys (see harness/etcd_memory.py)
     python bench/memory.py --nodes 3           the same on every node of a cluster
     python bench/memory.py --parents 100       a smaller tree
 
@@ -23,10 +23,10 @@ from pathlib import Path
 
 import msgspec
 
-import etcd_memory
-from cluster import BenchmarkError, Load, LoadGenerator, QuorateCluster, reported_errors
-from etcd_cluster import etcd_mode
-from figures import MIB, Figure, Report, memory_mib
+from harness import etcd_memory
+from harness.cluster import BenchmarkError, Load, LoadGenerator, QuorateCluster, reported_errors
+from harness.etcd_cluster import etcd_mode
+from harness.report import MIB, Figure, Report, memory_mib
 
 VALUE_BYTES = 100
 SNAPSHOT_SECONDS = 300.0

@@ -21,14 +21,14 @@ from pathlib import Path
 
 import uvloop
 
-from bank import bare, classes, libraries
+from bank import classes, library_clients, raw_clients
 from bank.cases import ACCOUNTS, CASES, Tally
-from cluster import ADMIN_DISTANCE, BenchmarkError, QuorateNodes, reported_errors
-from postgres import PostgresPair
+from harness.cluster import ADMIN_DISTANCE, BenchmarkError, QuorateNodes, reported_errors
+from harness.postgres import PostgresPair
 
 CLIENTS = {
-    "bare": (bare.load_quorate, bare.load_postgres),
-    "libraries": (libraries.load_quorate, libraries.load_postgres),
+    "bare": (raw_clients.load_quorate, raw_clients.load_postgres),
+    "libraries": (library_clients.load_quorate, library_clients.load_postgres),
 }
 LEAST_RATIOS = {"one": 2.0, "all": 2.0, "transfer": 1.0, "transfer from one": 1.0}
 WARMING_S = 1.0
@@ -55,7 +55,7 @@ def measure(
     asked = [port for port, mode in modes.items() if options.spread or mode == "leader"]
     may_be_old = case.startswith("read") and case != "read strong"
     asked_too = [postgres.port, postgres.port + 1] if options.spread and may_be_old else [postgres.port]
-    uvloop.run(bare.load_quorate("all", asked, options.connections, WARMING_S))
+    uvloop.run(raw_clients.load_quorate("all", asked, options.connections, WARMING_S))
     ours = uvloop.run(load_quorate(case, asked, options.connections, options.seconds))
     return ours, uvloop.run(load_postgres(case, asked_too, options.connections, options.seconds))
 

@@ -18,8 +18,8 @@ import msgspec
 
 import etcd
 import zookeeper
-from cluster import BenchmarkError, LoadGenerator, QuorateCluster, mode, reported_errors
-from etcd_cluster import etcd_mode
+from harness.cluster import BenchmarkError, LoadGenerator, QuorateCluster, mode, reported_errors
+from harness.etcd_cluster import etcd_mode
 
 PROTOCOLS = ("raft", "paxos", "zab")
 LEAST_RATIO = 0.85

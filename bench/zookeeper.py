@@ -18,7 +18,15 @@ from pathlib import Path
 
 import msgspec
 
-from cluster import BenchmarkError, Cluster, Load, LoadGenerator, QuorateCluster, ZooKeeperCluster, reported_errors
+from harness.cluster import (
+    BenchmarkError,
+    Cluster,
+    Load,
+    LoadGenerator,
+    QuorateCluster,
+    ZooKeeperCluster,
+    reported_errors,
+)
 
 VALUE_BYTES = 100
 OPERATIONS = ("setData", "getData", "create")

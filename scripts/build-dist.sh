@@ -41,7 +41,7 @@ try() {
   "$venv/bin/quorate" --version >/dev/null
   state=$("$venv/bin/python" -c 'from quorate.compilation.finder import use_compiled; print(use_compiled().name)')
   [[ $state == "$3" ]] || { echo "$2: compiled modules are $state, not $3" >&2; return 1; }
-  quietly "$venv/bin/python" "$work/source/tests/installation/first_write.py"
+  quietly "$venv/bin/python" "$work/source/tests/support/installation/smoke_check.py"
   mv "$2" dist/
   echo "dist/$(basename "$2"): a node served a write with $("$1" --version)"
 }

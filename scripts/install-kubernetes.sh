@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Install Kubernetes 1.34 (kube-apiserver and kubeadm) from conda-forge into .venv/kubernetes, for
-# tests/processes/test_kubernetes.py. `make thorough` runs this script. Without micromamba it installs nothing, and the
+# tests/compat/etcd/test_kubernetes.py. `make thorough` runs this script. Without micromamba it installs nothing, and the
 # tests use the programs on the PATH or skip themselves.
 set -euo pipefail
 prefix="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)/.venv/kubernetes"

@@ -11,8 +11,8 @@
 #   redis-server                      the server that bench/client.py measures redis-py on
 #   chromium                          the browser in which tests look at the console
 #   strace                            for the test that watches the order of a node's system calls
-#   prometheus                        with promtool, which tests the alerts and the configurations of kit/
-#   mmdebstrap                        makes the clean root in which the steps of kit/Containerfile are tried
+#   prometheus                        with promtool, which tests the alerts and the configurations of deploy/
+#   mmdebstrap                        makes the clean root in which the steps of deploy/Containerfile are tried
 #   fish, zsh                         shells for which the command line's completion is tested
 #
 # Kubernetes is not a Debian package: see scripts/install-kubernetes.sh.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from attacks.catalogue import ATTACKS
+from attacks.catalog import ATTACKS
 from attacks.target import Target
 
 if __name__ == "__main__":

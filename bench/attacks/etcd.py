@@ -10,7 +10,7 @@ from itertools import repeat
 from google.protobuf.message import Message
 
 from attacks.target import Target
-from etcd_cluster import COMPACT, PUT, RANGE, TXN, Calls
+from harness.etcd_cluster import COMPACT, PUT, RANGE, TXN, Calls
 from quorate.wire.etcd import etcd_pb2 as pb
 
 FIRST, END = b"key/", b"key0"

@@ -12,9 +12,9 @@ import hpack
 from attacks.connections import Crowd
 from attacks.etcd import END, EVERYTHING, FIRST
 from attacks.target import Target
-from etcd_cluster import PUT, RANGE, WATCH
+from harness.etcd_cluster import PUT, RANGE, WATCH
+from harness.raw_http2 import DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, Connection, http2_frame
 from quorate.wire.etcd import etcd_pb2 as pb
-from raw import DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, Connection, http2_frame
 
 RST_STREAM, PING, CONTINUATION = 3, 6, 9
 CANCEL = struct.pack(">I", 8)

@@ -6,8 +6,8 @@ import json
 import os
 from collections import Counter
 
-from cluster import ADMIN_DISTANCE, PEER_DISTANCE
-from helper import wait_for_begin
+from harness.cluster import ADMIN_DISTANCE, PEER_DISTANCE
+from harness.helper_process import wait_for_begin
 
 
 class Target:

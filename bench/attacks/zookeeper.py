@@ -6,8 +6,8 @@ import itertools
 import threading
 from collections.abc import Callable
 
-from attacks.jute_session import Session, request
 from attacks.target import Target
+from attacks.zookeeper_session import Session, request
 from quorate.wire.zookeeper.protocol import (
     ANYONE,
     MULTI_END,

@@ -41,7 +41,7 @@ from quorate.storage.snapshots import SnapshotInfo, Snapshots, snapshot_path
 from quorate.storage.wal.log import Log
 from quorate.storage.wal.recovery import read_log
 from quorate.wire.zookeeper.protocol import Op
-from tests.formats.services import NOW_MS, SERVICES, ServiceSample, Values, sample_values
+from tests.formats.service_samples import NOW_MS, SERVICES, ServiceSample, Values, sample_values
 
 GOLDEN = Path(__file__).parent / "golden"
 """Has one directory per format version. A version contains only the files that differ from the version before it."""

@@ -12,8 +12,8 @@ from quorate.runtime.format_version import NEWEST, OLDEST
 from quorate.services.objects.store.commands import Commit, EnableOutbound, Sweep, Task, answer_key, object_key
 from quorate.services.objects.store.store import NotTaken, Store, Why
 from tests.formats.catalog import FORMATS, SCHEMA, golden_file, schema
-from tests.formats.services import NOW_MS
-from tests.services.objects.test_store import apply, restored
+from tests.formats.service_samples import NOW_MS
+from tests.unit.services.objects.test_store import apply, restored
 
 HOW = (
     "an on-disk format changed. Raise formats.NEWEST, use the change only from that version on, and run "

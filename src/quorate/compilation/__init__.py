@@ -9,5 +9,5 @@ needs it: without a C compiler, or after a change of the source, nodes run the s
     quorate node        finder        imports come from there, if the digest is still that of the source
 
 Only nodes do this, and the tests where `make test` runs them.  The simulator and one's own programs run the source;
-`tests/compilation` holds the two together: one seed, simulated with either, gives one trace, to the last byte.
+`tests/project/compilation` holds the two together: one seed, simulated with either, gives one trace, to the last byte.
 """

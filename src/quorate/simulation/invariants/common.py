@@ -28,7 +28,7 @@ An entry is taken for committed when a replica first hands it out.  A leader may
 before (when two followers have it and its own disk is slow); until somebody hands it out or
 lets a barrier pass on it nobody can tell, and both are checked when they happen.  What this
 cannot see is a commit that came too early and that the disks made good before anybody handed
-it out.  Who can ask for the commit position on every step (the lab in tests/consensus) calls
+it out.  Who can ask for the commit position on every step (the lab in tests/support/consensus) calls
 `learn_commit`, and loses nothing.  The generation in which it was committed is, in the same way, that of the node which
 hands it out first.  An entry's own is no measure: a later leader may find an entry of an earlier one and commit it,
 and a leader of a generation between the two, who was elected without it and is told so late, owes nothing to it.

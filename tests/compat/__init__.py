@@ -1,0 +1,1 @@
+"""Tests against real etcd and ZooKeeper servers, and with third-party clients."""

@@ -1,0 +1,38 @@
+"""Recipes of Apache Curator, the library that most Java programs use with ZooKeeper, on three nodes."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.e2e.cluster import READY_S, Cluster, succeed
+
+JARS = [Path("/usr/share/java") / name for name in ("curator-recipes.jar", "slf4j-nop.jar")]
+"""The first one's manifest names all others that it needs."""
+
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.skipif(
+        shutil.which("javac") is None or not all(jar.exists() for jar in JARS),
+        reason="NOT TESTED WITH CURATOR: run scripts/install-peers.sh",
+    ),
+]
+
+
+def test_recipes_of_curator(cluster: Cluster) -> None:
+    command = ["java", "-XX:TieredStopAtLevel=1", "-cp", ":".join(map(str, JARS))]
+    program = Path(__file__).with_name("CuratorRecipes.java")
+    servers = [node.address for node in cluster.nodes]
+    answer = subprocess.run(
+        [*command, str(program), *servers], capture_output=True, text=True, timeout=3 * READY_S, check=False
+    )
+    assert succeed(answer).splitlines() == [
+        "lock: 15",
+        "leader latch: 3",
+        "shared count: 7",
+        "atomic long: 15",
+        "caches: 1",
+    ]

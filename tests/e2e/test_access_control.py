@@ -1,0 +1,257 @@
+"""Access control on the client ports, checked against real nodes."""
+
+from __future__ import annotations
+
+import copy
+import json
+import re
+import shutil
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from http.client import HTTPConnection, HTTPSConnection
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import pytest
+from click.testing import CliRunner, Result
+
+from quorate.cli.main import main
+from quorate.node.config.config import load_config, make_config, protections
+from quorate.security.ca import Authority
+from quorate.security.principal import OBSERVER_DENIED
+from quorate.services.etcd.gateway.routes import make_routes
+from quorate.statemachine.embedded import loopback_ports
+from tests.support.e2e.cluster import READY_S, eventually
+from tests.support.e2e.up_command import UpCommand
+
+pytestmark = pytest.mark.processes
+
+SHOP = "import quorate\nclass Stock(quorate.Object):\n    items: int = 0\n"
+LISTENERS = ("peer", "admin", "etcd", "zookeeper", "objects")
+
+
+def http(
+    port: int, path: str, body: object = None, tls: ssl.SSLContext | None = None, token: str = ""
+) -> tuple[int, str]:
+    """Send a GET, or a POST if there is a body.  Return the status and the body of the response."""
+    connection = HTTPSConnection("127.0.0.1", port, context=tls) if tls else HTTPConnection("127.0.0.1", port)
+    headers = {"content-type": "application/json", **({"authorization": f"Bearer {token}"} if token else {})}
+    try:
+        connection.request("GET" if body is None else "POST", path, None if body is None else json.dumps(body), headers)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+    finally:
+        connection.close()
+
+
+@contextmanager
+def node_process(config: Path, log: BinaryIO | None = None) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen([sys.executable, "-m", "quorate", "node", "--config", str(config)], stderr=log) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def audit_entries(data: Path) -> list[Any]:
+    with suppress(FileNotFoundError):
+        return [json.loads(line) for line in (data / "audit.log").read_text().split("\n")[:-1]]
+    return []
+
+
+class SecuredNode:
+    """A node that serves every API and requires client certificates."""
+
+    def __init__(self, folder: Path, ports: list[int]) -> None:
+        self.folder = folder
+        self.ports = dict(zip(LISTENERS, ports, strict=True))
+        self.authority = Authority.create(folder, "prod", 1)
+        self.authority.issue("node", "0", ["127.0.0.1"], 1)
+        self.authority.issue("operator", "ann", [], 1)
+        self.authority.issue("observer", "prometheus", [], 1)
+        self.authority.issue("client", "shop", [], 1)
+        (folder / "shop.py").write_text(SHOP)
+        listen = "\n".join(f'{name} = "127.0.0.1:{port}"' for name, port in self.ports.items())
+        self.config = folder / "node.toml"
+        self.config.write_text(
+            f"""
+            cluster = "prod"
+            node = 0
+            data = "data"
+            join = false
+            services = ["zookeeper", "etcd", "objects"]
+            members = {{0 = "127.0.0.1:{self.ports["peer"]}"}}
+            objects = {{code = "shop.py"}}
+            tls = {{cert = "node-0.pem", key = "node-0.key", ca = "ca.pem", client_ca = "ca.pem"}}
+            [listen]
+            {listen}
+            """
+        )
+
+    def tls(self, holder: str) -> ssl.SSLContext:
+        context = ssl.create_default_context(cafile=self.folder / "ca.pem")
+        context.load_cert_chain(self.folder / f"{holder}.pem", self.folder / f"{holder}.key")
+        return context
+
+    def command(self, holder: str, *arguments: str) -> Result:
+        files = {"QUORATE_CA": "ca.pem", "QUORATE_CERT": f"{holder}.pem", "QUORATE_KEY": f"{holder}.key"}
+        return CliRunner().invoke(main, arguments, env={name: str(self.folder / file) for name, file in files.items()})
+
+    def admin(self, *arguments: str) -> Result:
+        return self.command("operator-ann", *arguments, "--endpoint", f"127.0.0.1:{self.ports['admin']}")
+
+    def is_ready(self) -> bool:
+        with suppress(OSError):
+            return http(self.ports["admin"], "/readyz")[0] == 200
+        return False
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredNode]:
+    with loopback_ports(len(LISTENERS)) as ports:
+        secured = SecuredNode(tmp_path_factory.mktemp("secured"), ports)
+        with node_process(secured.config):
+            eventually(secured.is_ready, "the node serves")
+            yield secured
+
+
+def test_an_observer_is_denied_every_etcd_rpc_except_monitoring(node: SecuredNode) -> None:
+    port, observer = node.ports["etcd"], node.tls("observer-prometheus")
+    allowed = {
+        route.method
+        for path, route in make_routes().items()
+        if "permission denied" not in http(port, path, {}, observer)[1]
+    }
+    assert allowed == {"/etcdserverpb.Cluster/MemberList", "/etcdserverpb.Maintenance/Status"}
+    url = f"127.0.0.1:{port}"
+    assert node.command("client-shop", "put", "key", "value", "--url", url).exit_code == 0
+    assert "permission denied" in node.command("observer-prometheus", "get", "key", "--url", url).output
+
+
+def test_an_observer_is_denied_objects_and_znodes(node: SecuredNode) -> None:
+    assert http(node.ports["objects"], "/stock", tls=node.tls("client-shop"))[0] == 200
+    status, body = http(node.ports["objects"], "/stock", tls=node.tls("observer-prometheus"))
+    assert status == 401 and OBSERVER_DENIED in body
+
+    def opens_session(holder: str) -> bool:
+        request = bytes(12) + (10_000).to_bytes(4) + bytes(8) + (16).to_bytes(4) + bytes(16)
+        with (
+            socket.create_connection(("127.0.0.1", node.ports["zookeeper"]), READY_S) as plain,
+            node.tls(holder).wrap_socket(plain, server_hostname="127.0.0.1") as connection,
+            suppress(ConnectionError),
+        ):
+            connection.sendall(len(request).to_bytes(4) + request)
+            return bool(connection.recv(100))
+        return False
+
+    assert opens_session("client-shop") and not opens_session("observer-prometheus")
+    eventually(
+        lambda: (
+            {"objects", "zookeeper"}
+            <= {entry["listener"] for entry in audit_entries(node.folder / "data") if entry["user"] == "prometheus"}
+        ),
+        "the refusals are in the audit log",
+    )
+
+
+@pytest.mark.parametrize("listener", ["zookeeper", pytest.param("etcd", marks=pytest.mark.thorough)])
+def test_an_observer_can_still_monitor_through_the_client_ports(node: SecuredNode, listener: str) -> None:
+    assert http(node.ports["etcd"], "/metrics", tls=node.tls("observer-prometheus"))[0] == 200
+    result = node.command("observer-prometheus", "status", "--endpoint", f"127.0.0.1:{node.ports[listener]}")
+    assert result.exit_code == 0, result.output
+
+
+def test_a_loopback_admin_address_need_not_be_in_the_node_certificate(node: SecuredNode, tmp_path: Path) -> None:
+    endpoint = ("--endpoint", f"localhost:{node.ports['admin']}")
+    result = node.command("operator-ann", "status", *endpoint)
+    assert result.exit_code == 0, result.output
+    Authority.create(tmp_path, "prod", 1)
+    result = node.command("operator-ann", "status", *endpoint, "--ca", str(tmp_path / "ca.pem"))
+    assert "its certificate is not accepted" in result.output
+
+
+def test_quorate_up_requires_the_operator_token_on_the_etcd_port_and_survives_nohup(tmp_path: Path) -> None:
+    up = UpCommand(tmp_path)
+    previous = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        up.start("--nodes", "1", "--services", "etcd")
+    finally:
+        signal.signal(signal.SIGHUP, previous)
+    try:
+        up.what_to_try()
+        up.send(signal.SIGHUP)
+        port, learner = up.ports["etcd"], {"peerURLs": ["http://127.0.0.1:1"], "isLearner": True}
+        operator, observer = ((up.data / name).read_text().strip() for name in ("operators", "observers"))
+        for path in ("cluster/member/add", "cluster/member/remove", "maintenance/transfer-leadership"):
+            assert [http(port, f"/v3/{path}", {}, token=token)[0] for token in ("", observer)] == [403, 403]
+        assert http(port, "/v3/cluster/member/add", learner, token=operator)[0] == 200
+        [entry] = eventually(
+            lambda: [entry for entry in audit_entries(up.data / "node-0" / "data") if entry["outcome"] == "ok"],
+            "the change is in the audit log",
+        )
+        assert (entry["operation"], entry["user"], entry["auth_method"]) == ("Cluster/MemberAdd", "operator", "token")
+        assert "SIGHUP" not in up.said()
+    finally:
+        up.stop()
+
+
+def printed_config(output: str) -> str:
+    found = re.search(r"  cluster = .*?\n\n", output, re.DOTALL)
+    assert found is not None, output
+    return found[0]
+
+
+def test_member_add_and_restore_print_configurations_as_closed_as_the_cluster(
+    node: SecuredNode, tmp_path: Path
+) -> None:
+    expected = protections(load_config(node.config))
+    backup = str(tmp_path / "backup")
+    assert node.admin("snapshot", "save", backup).exit_code == 0
+    restore = ("snapshot", "restore", backup, "--data", str(tmp_path / "data"), "--node", "0", "--peer", "127.0.0.1:1")
+    restored = node.command("operator-ann", *restore, "--config", str(node.config))
+    added = node.admin("member", "add", "1", "127.0.0.1:1")
+    assert node.admin("member", "remove", "1").exit_code == 0
+    for result in (restored, added):
+        assert protections(make_config(tomllib.loads(printed_config(result.output)))) == expected
+
+
+@pytest.mark.thorough
+def test_the_documented_ca_rotation_never_locks_out_a_client(tmp_path: Path) -> None:
+    with loopback_ports(len(LISTENERS)) as ports:
+        node, new = SecuredNode(tmp_path / "node", ports), SecuredNode(tmp_path / "new", ports)
+        client = copy.copy(node)
+        client.folder = shutil.copytree(node.folder, tmp_path / "client")
+        new_ca = (new.folder / "ca.pem").read_bytes()
+        both = (node.folder / "ca.pem").read_bytes() + new_ca
+
+        def files(*patterns: str) -> dict[str, bytes]:
+            return {file.name: file.read_bytes() for pattern in patterns for file in new.folder.glob(pattern)}
+
+        steps = [
+            *((node, {"ca.pem": both}), (client, {"ca.pem": both})),
+            *((node, files("node-0.*")), (client, files("client-*", "operator-*"))),
+            *((node, {"ca.pem": new_ca}), (client, {"ca.pem": new_ca})),
+        ]
+        log = tmp_path / "node.log"
+        with log.open("wb") as output, node_process(node.config, output) as process:
+            eventually(node.is_ready, "the node serves")
+            for machine, changes in steps:
+                reloads = log.read_text().count("listen.admin uses the certificates")
+                for name, content in changes.items():
+                    (machine.folder / name).write_bytes(content)
+                process.send_signal(signal.SIGHUP)
+                eventually(
+                    lambda before=reloads: log.read_text().count("listen.admin uses the certificates") > before,  # type: ignore[misc]
+                    "the node has reloaded its files",
+                )
+                assert client.admin("status").exit_code == 0
+                assert http(node.ports["etcd"], "/v3/kv/put", {"key": "YQ=="}, client.tls("client-shop"))[0] == 200
+            old_client = node.tls("client-shop")
+            with pytest.raises(OSError):
+                http(node.ports["etcd"], "/v3/kv/put", {"key": "YQ=="}, old_client)

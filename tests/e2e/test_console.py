@@ -1,0 +1,222 @@
+"""The console in a real browser, on a cluster of `quorate up`."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import threading
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+import quorate
+from tests.support.e2e.up_command import UpCommand
+from tests.support.etcd.servers import require_etcd, running_etcdctl
+from tests.support.paths import ROOT
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Browser, Locator, Page
+
+pytestmark = pytest.mark.processes
+CHROMIUM = shutil.which("chromium")
+playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
+WORDS = ROOT / "src" / "quorate" / "web" / "console"
+NASTY = "<img src=x onerror=alert(1)>"
+
+
+@pytest.fixture(scope="module")
+def up(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpCommand]:
+    """No node is started again: what is killed stays away."""
+    if CHROMIUM is None:
+        pytest.skip("the console was not looked at, for there is no chromium: scripts/install-peers.sh installs it")
+    command = UpCommand(tmp_path_factory.mktemp("console"))
+    command.start("--no-restart")
+    command.what_to_try()
+    yield command
+    command.stop()
+
+
+@pytest.fixture(scope="module")
+def browser(up: UpCommand) -> Iterator[Browser]:
+    with playwright.sync_playwright() as running:
+        # It runs as root in containers, where its sandbox does not.
+        browser = running.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+        yield browser
+        browser.close()
+
+
+@pytest.fixture(scope="module")
+def errors() -> list[object]:
+    """Of the operator's page."""
+    return []
+
+
+@pytest.fixture(scope="module")
+def operator(up: UpCommand, browser: Browser, errors: list[object]) -> Page:
+    """Logged in with the link that `quorate up` has printed."""
+    link = re.search(r"http\S+#\S+", up.said())
+    assert link is not None
+    page = browser.new_context(locale="en-GB").new_page()
+    page.on("pageerror", errors.append)
+    page.on("dialog", lambda dialog: errors.append(dialog.message))
+    page.goto(link[0])
+    page.get_by_text("Cluster is healthy").wait_for()
+    assert "#" not in page.url.removesuffix("#/cluster"), "the link is not left in the address"
+    stranger = browser.new_context(locale="en-GB").new_page()
+    stranger.goto(link[0])
+    stranger.get_by_text("This login link has expired or was already used.").wait_for()
+    stranger.context.close()
+    return page
+
+
+@pytest.fixture(scope="module")
+def client(up: UpCommand) -> Iterator[quorate.Client]:
+    with quorate.Client(f"127.0.0.1:{up.ports['etcd']}", name=NASTY) as client:
+        yield client
+
+
+def go(page: Page, view: str) -> None:
+    page.evaluate("view => { location.hash = view }", f"#/{view}")
+
+
+def test_all_views_in_both_languages(operator: Page, client: quorate.Client, errors: list[object]) -> None:
+    client.put(f"people/{NASTY}", json.dumps({"name": NASTY}))
+    with client.lock("printer"):
+        for language in ("zh", "en"):
+            words = json.loads((WORDS / f"words.{language}.json").read_text(encoding="utf-8"))
+            operator.locator("header select").select_option(language)
+            go(operator, "cluster")
+            operator.get_by_role("heading", name=words["well"]).wait_for()
+            assert operator.locator(".machine").count() == 3
+            go(operator, "locks")
+            operator.locator(".line").get_by_text(NASTY).wait_for()
+            operator.get_by_text(words["kind.lock"], exact=True).first.wait_for()
+            go(operator, "sessions")
+            operator.get_by_role("link", name="quorate/locks/printer").wait_for()
+            go(operator, "data/etcd")
+            operator.get_by_placeholder(words["data.search"]).fill("onerr")
+            operator.get_by_role("treeitem", name=f"people/{NASTY}").click()
+            operator.locator("pre.value").get_by_text(NASTY).wait_for()
+            operator.get_by_role("button", name=words["form.hex"]).click()
+            operator.get_by_text("3c 69 6d 67").wait_for()
+            operator.get_by_role("button", name=words["form.json"]).click()
+            operator.get_by_placeholder(words["data.search"]).fill("")
+    assert operator.locator("img[src=x]").count() == 0
+    assert not errors
+
+
+def test_an_operator_deletes_a_key_after_a_question(operator: Page, client: quorate.Client) -> None:
+    client.put("config/old", "1")
+    go(operator, "data/etcd/config%2Fold")
+    operator.locator(".detail").get_by_role("button", name="Delete").click()
+    operator.get_by_role("dialog").get_by_role("button", name="Cancel").click()
+    assert client.get("config/old") is not None
+    operator.locator(".detail").get_by_role("button", name="Delete").click()
+    operator.get_by_role("dialog").get_by_role("button", name="Delete key").click()
+    operator.get_by_text("Select a key").wait_for()
+    assert client.get("config/old") is None
+
+
+def test_view_reflects_a_write_that_follows_a_cached_response(operator: Page, client: quorate.Client) -> None:
+    fetch_locks = """async () => {
+        const { ask } = await import(new URL("node.js", document.querySelector("script[src]").src));
+        return JSON.stringify(await ask("/-/data?service=etcd&view=locks"));
+    }"""
+    assert "uncached" not in operator.evaluate(fetch_locks)
+    with client.lock("uncached"):
+        assert "uncached" in operator.evaluate(fetch_locks)
+
+
+def click_unlock(page: Page, name: str) -> Locator:
+    """Return the button that confirms it."""
+    go(page, "locks")
+    page.locator(".line").filter(has_text=name).get_by_role("button", name="Unlock").click()
+    return page.get_by_role("dialog").get_by_role("button", name="Release lock")
+
+
+def test_an_operator_unlocks_only_the_holder_that_was_shown(operator: Page, client: quorate.Client) -> None:
+    with client.lock("stuck"):
+        confirm = click_unlock(operator, "stuck")
+    lock, lost = client.lock("stuck"), threading.Event()
+    lock.on_lost(lost.set)
+    token = lock.acquire()
+    confirm.click()
+    operator.get_by_role("dialog").get_by_text("nothing was released").wait_for()
+    operator.get_by_role("dialog").get_by_role("button", name="Close").click()
+    assert lock.held
+    operator.locator(".line").get_by_text(f"token {token}").wait_for()
+    with client.lock("unrelated"):
+        click_unlock(operator, "stuck").click()
+        assert lost.wait(20) and client.lock("stuck").acquire(timeout=20) > token
+    operator.locator(".line").get_by_text(f"token {token}").wait_for(state="detached")
+    assert operator.get_by_role("dialog").count() == 0
+
+
+def test_unlock_ends_the_session_of_a_kazoo_holder(up: UpCommand, operator: Page) -> None:
+    from kazoo.client import KazooClient
+
+    kazoo, lost = KazooClient(hosts=f"127.0.0.1:{up.ports['zookeeper'] + 1}"), threading.Event()
+    kazoo.start()
+    try:
+        kazoo.add_listener(lambda state: lost.set() if state == "LOST" else None)
+        kazoo.Lock("/kazoo", "me").acquire()
+        click_unlock(operator, "/kazoo").click()
+        assert lost.wait(20)
+        operator.locator(".line").filter(has_text="/kazoo").wait_for(state="detached")
+        assert operator.get_by_role("dialog").count() == 0
+    finally:
+        kazoo.stop()
+        kazoo.close()
+
+
+@pytest.mark.thorough
+def test_unlock_revokes_the_lease_of_an_etcd_holder(up: UpCommand, operator: Page) -> None:
+    require_etcd("etcdctl")
+    with running_etcdctl([f"127.0.0.1:{up.ports['etcd']}"], "lock", "from-go") as holder:
+        click_unlock(operator, "from-go").click()
+        assert holder.wait(20) != 0
+
+
+def test_an_operator_lets_another_node_lead(operator: Page) -> None:
+    go(operator, "cluster")
+    follower = operator.locator(".machine").filter(has_not_text="etcd").first
+    node = follower.get_attribute("data-key")
+    follower.get_by_role("button", name="Actions for node").click()
+    operator.get_by_role("dialog").get_by_role("button", name="Transfer leadership of etcd").click()
+    operator.locator(f".machine[data-key='{node}']").get_by_text("etcd").wait_for()
+    operator.locator(".events").get_by_text("because an operator requested it").first.wait_for()
+
+
+def test_an_observer_looks_and_changes_nothing(up: UpCommand, browser: Browser, client: quorate.Client) -> None:
+    client.put("config/secret", "hidden")
+    page = browser.new_context(locale="en-GB").new_page()
+    page.goto(f"http://127.0.0.1:{up.ports['admin'] + 1}/")
+    page.get_by_label("Or enter an operator").fill((up.data / "observers").read_text().strip())
+    page.get_by_role("button", name="Log in").click()
+    page.get_by_text("Observer", exact=False).first.wait_for()
+    go(page, "data/etcd/config%2Fsecret")
+    page.get_by_text("Only operators can view values.").wait_for()
+    assert page.get_by_role("button", name="Delete").count() == 0
+    # Whatever the page shows, the node refuses.
+    status = """async ([path, body]) => (await fetch(path, { method: "POST", body: JSON.stringify(body), headers: {
+        "content-type": "application/json", "quorate-key": localStorage.getItem("quorate-change") } })).status"""
+    assert page.evaluate(status, ["/delete", {"service": "etcd", "path": "config/secret"}]) == 403
+    assert page.evaluate(status, ["/unlock", {"service": "etcd", "path": "config/secret", "token": 1}]) == 403
+    assert page.evaluate(status, ["/members", {"change": "remove", "node": 2}]) == 403
+    assert client.get("config/secret") is not None
+    page.context.close()
+
+
+def test_the_page_says_that_a_node_is_gone(up: UpCommand, operator: Page, errors: list[object]) -> None:
+    go(operator, "cluster")
+    process = re.search(r"^2 +.*? (\d+) +127", up.said(), re.MULTILINE)
+    assert process is not None
+    os.kill(int(process[1]), signal.SIGKILL)
+    operator.get_by_role("heading", name="Node 2 is unreachable").wait_for()
+    operator.locator(".events").get_by_text("Node 2 disconnected", exact=True).wait_for()
+    assert operator.locator(".machine.down").count() == 1
+    assert not errors

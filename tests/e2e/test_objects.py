@@ -1,0 +1,107 @@
+"""Objects on real nodes whose leader is killed again and again.
+
+BANK_SECONDS=120 for the long run of docs/performance.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections import Counter
+from pathlib import Path
+from random import Random
+
+import pytest
+
+import quorate
+from tests.support.e2e import bank
+from tests.support.e2e.cluster import READY_S, Cluster
+from tests.support.fixtures.process_cluster import MakeCluster
+
+pytestmark = pytest.mark.processes
+
+ACCOUNTS = 1_000
+CLIENTS = 16
+SECONDS = float(os.environ.get("BANK_SECONDS", "6"))
+KILL_EVERY_S = 3.0
+
+
+class Ledger:
+    """What the clients were told."""
+
+    def __init__(self) -> None:
+        self.money = Counter[str]()
+        self.transfers = 0
+        self.longest_s = 0.0
+
+
+async def transfer(urls: list[str], ledger: Ledger, random: Random, until_s: float) -> None:
+    async with quorate.AsyncObjects(random.sample(urls, len(urls)), timeout=READY_S) as objects:
+        while (asked_s := time.monotonic()) < until_s:
+            source, target = (f"a{number}" for number in random.sample(range(ACCOUNTS), 2))
+            amount = random.randrange(100)
+            # However often the client has to repeat it: no outcome may be unknown, and none counts twice.
+            await objects.run(bank.transfer, source, target, amount)
+            ledger.longest_s = max(ledger.longest_s, time.monotonic() - asked_s)
+            ledger.money[source] -= amount
+            ledger.money[target] += amount
+            ledger.transfers += 1
+
+
+async def kill_leaders(cluster: Cluster, until_s: float, killed: list[int]) -> None:
+    while time.monotonic() < until_s - KILL_EVERY_S / 2:
+        await asyncio.sleep(KILL_EVERY_S)
+        leader = await asyncio.to_thread(cluster.leader)
+        leader.kill()
+        cluster.start_node(leader)
+        # Two of three are needed: the next one dies when this one is back.
+        await asyncio.to_thread(cluster.wait_ready)
+        killed.append(leader.node)
+
+
+@pytest.mark.thorough
+def test_no_money_is_made_or_lost_while_leaders_are_killed(make_cluster: MakeCluster) -> None:
+    code = {"objects": {"code": str(Path(bank.__file__))}}
+    cluster = make_cluster(3, code, services=["objects"]).start()
+    cluster.wait_ready()
+    urls = [f"http://{node.config.listen.objects}" for node in cluster.nodes]
+    ledger = Ledger()
+
+    killed: list[int] = []
+
+    async def work() -> dict[str, int]:
+        until_s = time.monotonic() + SECONDS
+        clients = [transfer(urls, ledger, Random(number), until_s) for number in range(CLIENTS)]
+        await asyncio.gather(kill_leaders(cluster, until_s, killed), *clients)
+        async with quorate.AsyncObjects(urls, timeout=READY_S) as objects:
+            return {account.key: account.money async for account in objects.list(bank.Account)}
+
+    found = asyncio.run(work())
+    print(f"{ledger.transfers} transfers, {len(killed)} leaders killed, longest wait {ledger.longest_s:.2f} s")
+    assert killed and ledger.transfers > 100
+    # A transfer of nothing leaves no account behind.
+    assert {key: money for key, money in found.items() if money} == {
+        k: money for k, money in ledger.money.items() if money
+    }
+    assert sum(found.values()) == 0
+
+
+@pytest.mark.thorough
+def test_client_leaves_a_node_that_has_no_leader(make_cluster: MakeCluster) -> None:
+    code = {"objects": {"code": str(Path(bank.__file__))}}
+    healthy = make_cluster(1, code, services=["objects"]).start()
+    broken = make_cluster(2, code, services=["objects"]).start()
+    healthy.wait_ready()
+    alone = broken.wait_ready()
+    urls = [f"http://{node.config.listen.objects}" for node in (alone, healthy.nodes[0])]
+    # A second cluster takes the place of the majority: only the client's choice of a node is under test.
+    follower = next(node for node in broken.nodes if node is not alone)
+    follower.suspend()
+    # The node accepts the first call while it still leads, and refuses the second one at once.
+    for _ in range(2):
+        with quorate.Objects(urls, timeout=READY_S) as objects:
+            objects.run(bank.transfer, "a", "b", 1)
+    follower.kill()
+    with quorate.Objects(urls[0], timeout=1) as objects, pytest.raises(quorate.Unavailable):
+        objects.run(bank.transfer, "a", "b", 1)

@@ -1,0 +1,66 @@
+"""A restored cluster keeps the outbound requests of its objects until an operator enables them."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.test_serve import ask
+from tests.support.cli.fake_admin_servers import http, listener
+from tests.support.e2e.cluster import eventually, quorate, succeed
+from tests.support.fixtures.process_cluster import MakeCluster
+
+pytestmark = [pytest.mark.processes, pytest.mark.thorough]
+
+CODE = """
+import quorate
+
+class Account(quorate.Object):
+    reminded: bool = False
+
+    def bill(self, url: str) -> None:
+        self.later(0).post(url, {})
+
+    def remind_soon(self) -> None:
+        self.later(2).call(Account.remind, self.key)
+
+    def remind(self) -> None:
+        self.reminded = True
+"""
+
+
+def test_outbound_requests_wait_for_the_operator(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    (tmp_path / "billing.py").write_text(CODE)
+    settings, backup = {"objects": {"code": str(tmp_path / "billing.py")}}, str(tmp_path / "backup")
+    received: list[bytes] = []
+
+    def refuse(request: bytes) -> bytes:
+        received.append(request)
+        return http(b"", "503 Service Unavailable")
+
+    with listener(refuse) as port:
+        original = make_cluster(1, settings, services=["objects"]).start()
+        ask(f"http://{original.nodes[0].config.listen.objects}/account/ann/bill", {"url": f"http://127.0.0.1:{port}/"})
+        succeed(original.command("snapshot", "save", backup))
+        assert "PAUSED" not in succeed(original.command("status"))
+        original.nodes[0].stop()
+        received.clear()
+
+        copy = make_cluster(1, settings, services=["objects"], name=original.name)
+        [node] = copy.nodes
+        where = ("--data", str(node.data), "--node", "0", "--peer", node.peer)
+        assert "quorate outbound enable" in succeed(quorate("snapshot", "restore", backup, *where))
+        copy.start()
+        account = f"http://{node.config.listen.objects}/account/ann"
+        ask(f"{account}/remind_soon", {})
+        eventually(lambda: ask(account)["reminded"], "scheduled calls run during the pause")
+        assert "outbound requests are PAUSED after a restore (1 pending)" in succeed(copy.command("status"))
+        assert not received
+
+        succeed(copy.command("outbound", "enable"))
+        eventually(lambda: received, "the pending request is sent")
+        node.stop()
+        copy.start()
+        assert json.loads(succeed(copy.command("status", "--json")))["outbound_paused"] is False

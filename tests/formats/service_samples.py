@@ -1,0 +1,335 @@
+"""Sample commands for each service, and a description of the state that they produce.
+
+A `commands` function takes the format version. Add a new command or field under `if version >= N`, so that the sample
+of an older version stays the same. A `describe` function must read the state through attributes that outlive a format.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import msgspec
+
+import quorate
+from quorate.objects.protocol.messages import Later, ObjectName, Problem
+from quorate.services.etcd.store import auth_store
+from quorate.services.etcd.store import commands as etcd
+from quorate.services.etcd.store.store import Store as EtcdStore
+from quorate.services.membership import commands as cluster
+from quorate.services.membership.store import ClusterStore
+from quorate.services.objects.store.commands import (
+    Command,
+    Commit,
+    EnableOutbound,
+    Postpone,
+    Sweep,
+    Task,
+    Told,
+    answer_key,
+    commit_id,
+    object_key,
+)
+from quorate.services.objects.store.store import Store as ObjectsStore
+from quorate.services.objects.store.store import Why
+from quorate.services.zookeeper.store import commands as zookeeper
+from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
+from quorate.statemachine.store import Definition
+from quorate.statemachine.store import Store as MachineStore
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.zookeeper.protocol import AccessRule, Check, Create, Delete, Op, SetACL, SetData, pack_multi
+from tests.support.etcd.store_helpers import apply_all, command_of
+from tests.support.membership_store import address, folder, voter
+
+NOW_MS = 1_800_000_000_000
+
+
+@dataclass(frozen=True)
+class ServiceSample:
+    create_store: Callable[[], Any]
+    commands: Callable[[int], list[bytes]]
+    apply: Callable[[Any, Sequence[bytes]], object]
+    """Applies the commands to a store and describes the results."""
+    describe: Callable[[Any], object]
+
+
+# --- ZooKeeper -------------------------------------------------------------------------------
+
+
+def zookeeper_commands(version: int) -> list[bytes]:
+    password = b"0123456789abcdef"
+
+    def write(op: int, body: bytes) -> bytes:
+        return zookeeper.write(0x1000, 1, op, body)
+
+    return [
+        zookeeper.create_session(0x1000, 4000, password, 1),
+        zookeeper.create_session(0x2000, 5000, password, 2),
+        zookeeper.create_session(0x3000, 6000, password, 2),
+        zookeeper.attach(0x2000, password, 7000, 0),
+        write(Op.CREATE, Create(b"/a", b"1").encode()),
+        write(Op.CREATE2, Create(b"/a/sequential-", None, flags=2).encode()),
+        write(Op.CREATE, Create(b"/a/ephemeral", b"2", flags=1).encode()),
+        write(Op.CREATE_CONTAINER, Create(b"/container", b"", flags=4).encode()),
+        write(Op.SET_DATA, SetData(b"/a", b"3", 0).encode()),
+        write(Op.SET_DATA, SetData(b"/a", b"4", 0).encode()),
+        write(Op.SET_ACL, SetACL(b"/a", (AccessRule(31, b"world", b"anyone"),)).encode()),
+        write(Op.MULTI, pack_multi((Check(b"/a", 1), Create(b"/d", b""), SetData(b"/d", b"5")))),
+        write(Op.MULTI, pack_multi((SetData(b"/d", b"6"), Check(b"/a", 7)))),
+        write(Op.DELETE, Delete(b"/a").encode()),
+        write(Op.DELETE, Delete(b"/d").encode()),
+        zookeeper.delete_container(b"/missing"),
+        zookeeper.close_session(0x2000, 4),
+        zookeeper.expire_session(0x3000, 3),
+    ]
+
+
+def apply_zookeeper(store: ZooKeeperStore, commands: Sequence[bytes]) -> object:
+    return [(int(error), zxid, body, events) for error, zxid, body, events in store.apply(commands, NOW_MS)]
+
+
+def describe_zookeeper(store: ZooKeeperStore) -> object:
+    paths = sorted(path for part in store.parts() for path in part.split(b"\0"))
+    return {
+        "zxid": store.zxid,
+        "sessions": [(s.session_id, s.timeout_ms, s.password, s.owner, s.generation) for s in store.sessions.values()],
+        "znodes": [(path, node.data_buffer, node.stat, node.acl) for path in paths if (node := store.tree.get(path))],
+        "ephemerals": sorted(path for owned in store.tree.ephemerals.values() for path in owned),
+        "containers": sorted(store.tree.containers),
+    }
+
+
+# --- etcd ------------------------------------------------------------------------------------
+
+
+def etcd_commands(version: int) -> list[bytes]:
+    put = pb.RequestOp(request_put=pb.PutRequest(key=b"d", value=b"5"))
+    greater = pb.Compare(result=pb.Compare.GREATER, target=pb.Compare.VERSION, key=b"a", version=1)
+    permission = pb.Permission(permType=pb.Permission.READWRITE, key=b"a", range_end=b"z")
+    no_password = pb.UserAddOptions(no_password=True)
+    changes = [
+        (auth_store.ADD_USER, pb.AuthUserAddRequest(name="root", options=no_password)),
+        (auth_store.ADD_USER, pb.AuthUserAddRequest(name="ann", hashedPassword="aGFzaA==")),
+        (auth_store.ADD_ROLE, pb.AuthRoleAddRequest(name="writer")),
+        (auth_store.GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name="writer", perm=permission)),
+        (auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="ann", role="writer")),
+        (auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
+        (auth_store.ENABLE, pb.AuthEnableRequest()),
+    ]
+    alarm = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=5, alarm=pb.NOSPACE)
+    return [
+        etcd.grant(7, 10),
+        etcd.grant(8, 20),
+        etcd.grant(9, 30),
+        command_of(pb.PutRequest(key=b"a", value=b"1")),
+        command_of(pb.PutRequest(key=b"b", value=b"2", lease=7)),
+        command_of(pb.PutRequest(key=b"a", value=b"3", prev_kv=True)),
+        command_of(pb.TxnRequest(compare=[greater], success=[put])),
+        command_of(pb.DeleteRangeRequest(key=b"a", range_end=b"b", prev_kv=True)),
+        command_of(pb.CompactionRequest(revision=4)),
+        command_of(pb.PutRequest(key=b"c", lease=6)),
+        command_of(pb.PutRequest(key=b"e", value=b"6", lease=9)),
+        etcd.revoke(7),
+        etcd.expire(8, 2),
+        *(etcd.ACCOUNTS + kind + request.SerializeToString() for kind, request in changes),
+        etcd.as_user("ann", 7) + command_of(pb.PutRequest(key=b"f", value=b"7")),
+        etcd.as_user("root", 7) + etcd.ALARM + alarm.SerializeToString(),
+    ]
+
+
+def apply_etcd(store: EtcdStore, commands: Sequence[bytes]) -> object:
+    results = apply_all(store, [*commands], NOW_MS)
+    return [(result.revision, result.body, result.error and result.error.message) for result in results]
+
+
+def describe_etcd(store: EtcdStore) -> object:
+    history = store.changes(store.compacted_revision)
+    return {
+        "revision": store.revision,
+        "compacted_revision": store.compacted_revision,
+        "history": [(v.key, v.value, v.create_revision, v.mod_revision, v.version, v.lease) for v in history],
+        "leases": [(lease.lease_id, lease.ttl_s, lease.generation) for lease in store.leases.values()],
+        "auth": (store.accounts.enabled, store.accounts.revision),
+        "users": [(user.name, user.password, user.roles) for user in store.accounts.users.values()],
+        "roles": [
+            (role.name, [(p.kind, p.key, p.range_end) for p in role.permissions])
+            for role in store.accounts.roles.values()
+        ],
+        "alarms": store.alarms,
+    }
+
+
+# --- cluster membership ----------------------------------------------------------------------
+
+
+def cluster_commands(version: int) -> list[bytes]:
+    def settle(members_version: int) -> list[cluster.AnyCommand]:
+        return [cluster.Reached(group, members_version) for group in (0, 1)]
+
+    commands: list[cluster.AnyCommand] = [
+        cluster.Form("b" * 32, [voter(1), voter(9)], [0, 1]),
+        cluster.Recover("c" * 32, voter(1), [0, 1], 2),
+        cluster.Add(0, 2, address(2), votes=True),
+        cluster.Bind(2, folder(2), address(2), "10.0.0.2:4181", ""),
+        *settle(4),
+        cluster.Promote(4, 2),
+        *settle(5),
+        cluster.Refill(2, folder(2, 2), address(2), "", folder(2)),
+        *settle(6),
+        cluster.Add(0, 3, address(3), replaces=1),
+        cluster.Bind(3, folder(3), address(3), "10.0.0.3:4181"),
+        *settle(8),
+        cluster.Swap(0, 3),
+        *settle(9),
+        cluster.Moved(3, folder(3), address(3), "10.0.0.3:4182", "third", (("etcd", "10.0.0.3:2379"),)),
+        cluster.Remove(1, 2),
+        cluster.Remove(0, 2),
+    ]
+    return [cluster.encode(command) for command in commands]
+
+
+def apply_cluster(store: ClusterStore, commands: Sequence[bytes]) -> object:
+    return [(outcome.version, outcome.changed) for outcome in store.apply(commands, NOW_MS)]
+
+
+def describe_cluster(store: ClusterStore) -> object:
+    return {
+        "cluster_id": store.cluster_id,
+        "version": store.version,
+        "members": [
+            (m.node, m.address, m.admin, m.incarnation, m.voter, m.name, m.clients) for m in store.members.values()
+        ],
+        "leaving": sorted(store.leaving),
+        "removed": sorted(store.removed.items()),
+        "reached": sorted(store.reached.items()),
+    }
+
+
+# --- objects ---------------------------------------------------------------------------------
+
+
+def objects_commands(version: int) -> list[bytes]:
+    apples, pears = (object_key(ObjectName("stock", key)) for key in ("apples", "pears"))
+    call = Task(Later(NOW_MS + 5, "/stock/apples/rot", b"{}", (), "rot"), apples)
+    post = Task(Later(NOW_MS + 6, "https://example.com/hook", b"[1]", (("a", "b"),)), apples)
+    timer = Later(NOW_MS + 7, "/restock", b"{}", is_timer=True)
+    success = (answer_key(f"{NOW_MS}-request1"), msgspec.msgpack.encode(Told(b"1", None, 11, 12)))
+    problem = Problem("object_error", "SoldOut", "no pears", b"{}")
+    failure = (answer_key(f"{NOW_MS}-request2"), msgspec.msgpack.encode(Told(b"", problem, 13)))
+    first = Commit(((apples, 0),), ((apples, b"10"), (pears, b"20")), (success,), (call, post, post))
+    commands: list[Command] = [
+        first,
+        first,
+        Commit(((apples, 0),)),
+        Commit(((pears, commit_id(*success)),), ((pears, None),), (failure,), done=(f"{NOW_MS}-00000001.2",)),
+        Postpone(f"{NOW_MS}-00000001.1", NOW_MS + 9),
+    ]
+    if version >= 4:
+        commands += [
+            Sweep(0, NOW_MS - 1),
+            Commit((), (), ((answer_key("opaque"), success[1]),), (Task(timer, apples), Task(timer, pears))),
+            Commit((), deleted=(pears,)),
+            EnableOutbound(),
+        ]
+    return [msgspec.msgpack.encode(command) for command in commands]
+
+
+def apply_objects(store: ObjectsStore, commands: Sequence[bytes]) -> object:
+    labels = {Why.ANSWERED: "duplicate", Why.CHANGED: "conflict"}
+    return [r if isinstance(r, int) else (labels[r.why], r.key) for r in store.apply(commands, NOW_MS)]
+
+
+def describe_objects(store: ObjectsStore) -> object:
+    answers = {key: store.answers.get(key) for key in store.answers.keys(b"", None, 100)}
+    responses = {key: msgspec.msgpack.decode(row[1], type=Told) for key, row in answers.items() if row}
+    tasks = {key: task for key in store.tasks.keys(b"", None, 100) if (task := store.task(key))}
+    return {
+        "revision": store.revision,
+        "objects": [(key, store.objects.get(key)) for key in store.objects.keys(b"", None, 100)],
+        "responses": [(key, r.answer, r.problem and r.problem.name, r.gist) for key, r in responses.items()],
+        "tasks": [
+            (key, t.origin, t.attempts, t.later.at_ms, t.later.url, t.later.body, t.later.headers, t.later.name)
+            for key, t in tasks.items()
+        ],
+    }
+
+
+# --- user-defined state machines -------------------------------------------------------------
+
+
+class Color(enum.Enum):
+    RED = "red"
+
+
+@dataclass
+class Item:
+    name: str
+    price: Decimal
+    tags: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Gift(Item):
+    color: Color = Color.RED
+
+
+@dataclass
+class Values:
+    """Uses the plain types and the extension types of `quorate.serialization`."""
+
+    items: list[Item]
+    large: int
+    ratio: float
+    raw: bytes
+    missing: str | None
+    moment: datetime
+    day: date
+    span: timedelta
+    uuid: UUID
+    numbers: dict[int, None]
+    pair: tuple[int, str]
+    counts: Counter[str]
+
+
+def sample_values() -> Values:
+    shared = Item("tea", Decimal("1.50"), ["hot"])
+    return Values(
+        [shared, Gift("cup", Decimal(3)), shared],
+        *(1 << 70, 0.5, b"\x00\xff", None),
+        *(datetime(2027, 1, 2, 3, 4, 5, tzinfo=UTC), date(2027, 1, 2), timedelta(seconds=90), UUID(int=7)),
+        *({3: None, 1: None}, (1, "one"), Counter("aab")),
+    )
+
+
+class Shelf(quorate.StateMachine):
+    stored: dict[str, Values]
+
+    def __init__(self) -> None:
+        self.stored = {}
+
+    @quorate.command
+    def put(self, key: str, values: Values) -> int:
+        self.stored[key] = values
+        return len(self.stored)
+
+
+SHELF = Definition(Shelf)
+
+SERVICES = {
+    "zookeeper": ServiceSample(ZooKeeperStore, zookeeper_commands, apply_zookeeper, describe_zookeeper),
+    "etcd": ServiceSample(EtcdStore, etcd_commands, apply_etcd, describe_etcd),
+    "cluster": ServiceSample(ClusterStore, cluster_commands, apply_cluster, describe_cluster),
+    "objects": ServiceSample(ObjectsStore, objects_commands, apply_objects, describe_objects),
+    "statemachine": ServiceSample(
+        lambda: MachineStore(SHELF),
+        lambda version: [SHELF.commands.encode(Shelf.put, ("key", sample_values()), {})],
+        lambda store, commands: store.apply(commands, NOW_MS),
+        lambda store: (store.commands, store.machine.now_ms, repr(store.machine.stored)),
+    ),
+}

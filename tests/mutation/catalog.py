@@ -1,0 +1,53 @@
+"""All mutants, by name."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Final
+
+from tests.mutation.consensus_mutants import (
+    leader_transfer,
+    linearizable_reads,
+    paxos,
+    raft_elections,
+    raft_log,
+    two_phase_commit,
+    zab,
+)
+from tests.mutation.mutant import Mutant
+from tests.mutation.node_mutants import membership, rejoin, replication, storage
+from tests.mutation.service_mutants import (
+    etcd_auth,
+    etcd_frontend,
+    etcd_maintenance,
+    etcd_store,
+    objects,
+    recipes,
+    zookeeper_frontend,
+    zookeeper_store,
+)
+
+ALL: Final[tuple[Mutant, ...]] = (
+    *raft_elections.MUTANTS,
+    *raft_log.MUTANTS,
+    *linearizable_reads.MUTANTS,
+    *storage.MUTANTS,
+    *replication.MUTANTS,
+    *membership.MUTANTS,
+    *leader_transfer.MUTANTS,
+    *rejoin.MUTANTS,
+    *zookeeper_store.MUTANTS,
+    *zookeeper_frontend.MUTANTS,
+    *etcd_store.MUTANTS,
+    *etcd_frontend.MUTANTS,
+    *etcd_auth.MUTANTS,
+    *etcd_maintenance.MUTANTS,
+    *paxos.MUTANTS,
+    *zab.MUTANTS,
+    *two_phase_commit.MUTANTS,
+    *recipes.MUTANTS,
+    *objects.MUTANTS,
+)
+
+MUTANTS: Final[Mapping[str, Mutant]] = MappingProxyType({mutant.name: mutant for mutant in ALL})

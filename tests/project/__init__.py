@@ -1,0 +1,1 @@
+"""Tests of the repository: architecture rules, documentation, examples, packaging and deployment files."""

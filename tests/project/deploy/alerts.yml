@@ -1,0 +1,82 @@
+# Unit tests of deploy/alerts.yml:  promtool test rules tests/project/deploy/alerts.yml
+# 1x9 is ten samples, one every 10 s.
+
+rule_files: [../../../deploy/alerts.yml]
+evaluation_interval: 10s
+
+tests:
+  - name: One of three nodes is stopped after 100 s, another after 300 s, and the last after 500 s
+    interval: 10s
+    input_series:
+      - {series: 'up{job="quorate", cluster="shop", instance="db0"}', values: "1x49 0x30"}
+      - {series: 'up{job="quorate", cluster="shop", instance="db1"}', values: "1x9 0x70"}
+      - {series: 'up{job="quorate", cluster="shop", instance="db2"}', values: "1x29 0x50"}
+      - {series: 'up{job="quorate", cluster="other", instance="db9"}', values: "1x80"}
+      - {series: 'quorate_has_leader{cluster="shop", instance="db0", service="etcd"}', values: "1x29 0x19 stale"}
+      - {series: 'quorate_has_leader{cluster="shop", instance="db1", service="etcd"}', values: "1x9 stale"}
+      - {series: 'quorate_has_leader{cluster="shop", instance="db2", service="etcd"}', values: "1x29 stale"}
+      - {series: 'quorate_members{cluster="shop", instance="db0", role="voter"}', values: "3x49 stale"}
+      - {series: 'quorate_members{cluster="shop", instance="db0", role="learner"}', values: "0x49 stale"}
+      - {series: 'quorate_members_connected{cluster="shop", instance="db0"}', values: "3x9 2x19 1x19 stale"}
+    alert_rule_test:
+      - alertname: QuorateNodeDown
+        eval_time: 160s
+        exp_alerts:
+          - exp_labels: {severity: warning, job: quorate, cluster: shop, instance: db1}
+            exp_annotations:
+              summary: "Node db1 in cluster shop is down"
+              description: "The cluster stays available while the remaining nodes form a quorum."
+              runbook: docs/operations.md#a-node-is-down
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 90s, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 160s
+        exp_samples: [{labels: '{alertname="QuorateNodeDown"}', value: 1}]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 360s
+        exp_samples:
+          - {labels: '{alertname="QuorateNodeDown"}', value: 2}
+          - {labels: '{alertname="QuorateNoLeader"}', value: 1}
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing"})
+        eval_time: 560s
+        exp_samples:
+          - {labels: '{alertname="QuorateNodeDown", cluster="shop"}', value: 3}
+          - {labels: '{alertname="QuorateDown", cluster="shop"}', value: 1}
+
+  - name: All nodes answer, and whatever else can be wrong is wrong
+    interval: 1m
+    input_series:
+      - {series: 'up{job="quorate", cluster="shop", instance="db0"}', values: "1x30"}
+      - {series: 'quorate_members{cluster="shop", instance="db0", role="voter"}', values: "3x30"}
+      - {series: 'quorate_members_connected{cluster="shop", instance="db0"}', values: "2x30"}
+      - {series: 'quorate_disk_full{cluster="shop", instance="db0"}', values: "1x30"}
+      - series: quorate_service_value{cluster="shop", instance="db0", service="etcd", part="frontend", name="alarm"}
+        values: "1x30"
+      - series: quorate_service_value{cluster="shop", instance="db0", service="objects", part="frontend", name="alarm"}
+        values: "1x30"
+      - {series: 'quorate_divergent_voters{cluster="shop", instance="db0", service="etcd"}', values: "1x30"}
+      - {series: 'quorate_apply_lag_entries{cluster="shop", instance="db0", service="etcd"}', values: "10001x30"}
+      - {series: 'quorate_member_resyncs_total{cluster="shop", instance="db0"}', values: "0x10 1x20"}
+      - {series: 'quorate_leader_transfers_total{cluster="shop", instance="db0", reason="disk"}', values: "0x10 1x20"}
+      - {series: 'quorate_leader_transfers_total{cluster="shop", instance="db0", reason="request"}', values: "0x10 1x20"}
+      - {series: 'quorate_wal_fsync_in_thread{cluster="shop", instance="db0"}', values: "1x30"}
+      - {series: 'quorate_leader_changes_total{cluster="shop", instance="db0", service="etcd"}', values: "1+1x30"}
+      - {series: 'quorate_membership_pending_groups{cluster="shop", instance="db0"}', values: "1x30"}
+      - series: quorate_certificate_expiry_timestamp_seconds{cluster="shop", instance="db0", listener="peer"}
+        values: "1209600x30" # the clock of these tests begins at 0
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="QuorateCertificateExpiring"}', value: 1}
+          - {labels: '{alertname="QuorateDataDiverged"}', value: 1}
+          - {labels: '{alertname="QuorateDiskFull"}', value: 1}
+          - {labels: '{alertname="QuorateFrequentLeaderChanges"}', value: 1}
+          - {labels: '{alertname="QuorateEtcdFull"}', value: 1}
+          - {labels: '{alertname="QuorateMembershipChangeStuck"}', value: 1}
+          - {labels: '{alertname="QuorateHighApplyLag"}', value: 1}
+          - {labels: '{alertname="QuorateNodePartitioned"}', value: 1}
+          - {labels: '{alertname="QuorateNodeResynced"}', value: 1}
+          - {labels: '{alertname="QuorateQuotaReached"}', value: 1}
+          - {labels: '{alertname="QuorateSlowDisk"}', value: 1}
+          - {labels: '{alertname="QuorateStalls"}', value: 1}

@@ -1,0 +1,1 @@
+"""Tests that run the examples in `docs/` and check the output shown there."""

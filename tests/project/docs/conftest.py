@@ -1,0 +1,5 @@
+"""Fixtures for the documentation tests."""
+
+from tests.support.fixtures.peer_addresses import peers
+
+__all__ = ["peers"]

@@ -1,0 +1,52 @@
+"""The steps of deploy/Containerfile make a root in which a node serves."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+import quorate
+from tests.support.e2e.cluster import PortReservation
+from tests.support.installation.container_builder import build
+from tests.support.paths import ROOT
+
+SETTINGS = """
+cluster = "contained"
+node = 0
+data = "/var/lib/quorate"
+services = ["etcd"]
+[members]
+0 = "127.0.0.1:{}"
+[listen]
+admin = "127.0.0.1:{}"
+etcd = "127.0.0.1:{}"
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.processes
+@pytest.mark.timeout(3000)
+def test_a_node_serves_from_the_image(tmp_path: Path) -> None:
+    if shutil.which("mmdebstrap") is None or os.geteuid() != 0:
+        pytest.skip("this needs root, and Debian's mmdebstrap, which scripts/install-peers.sh installs")
+    base = tmp_path / "base"
+    subprocess.run(["mmdebstrap", "--variant=minbase", "bookworm", base], check=True)
+    image = build(ROOT / "deploy" / "Containerfile", ROOT, base, tmp_path)
+    ports = PortReservation()
+    peer, admin, etcd = ports.take(3)
+    (image.root / "etc/quorate").mkdir()
+    (image.root / "etc/quorate/node.toml").write_text(SETTINGS.format(peer, admin, etcd))
+    node = subprocess.Popen(image.within([*image.entry, *image.command]))
+    try:
+        with quorate.Client(f"127.0.0.1:{etcd}", timeout=60) as client:
+            client.put("greeting", "hello")
+            assert client.get("greeting") is not None
+    finally:
+        node.terminate()
+        ended = node.wait(60)
+        ports.release()
+    assert ended == 0

@@ -1,0 +1,133 @@
+"""Runs a real kube-apiserver whose etcd is a Quorate cluster, and calls its REST API."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import shutil
+import ssl
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from http.client import HTTPException, HTTPSConnection
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from tests.support.e2e.cluster import PortReservation, eventually
+from tests.support.paths import ROOT
+
+INSTALLED: Final = ROOT / ".venv" / "kubernetes" / "bin"
+"""Where scripts/install-kubernetes.sh puts the programs."""
+TIMEOUT_S: Final = 300.0
+LOG_TAIL_CHARACTERS: Final = 6000
+
+
+def find_program(name: str) -> str:
+    """Return the path of a Kubernetes program, or skip the test."""
+    path = shutil.which(name, path=os.pathsep.join([str(INSTALLED), *os.get_exec_path()]))
+    if path is None:
+        pytest.skip(f"NOT TESTED WITH KUBERNETES: put {name} 1.34 on the PATH, or run scripts/install-kubernetes.sh")
+    return path
+
+
+class ApiError(Exception):
+    """The API server responded with an error status."""
+
+    def __init__(self, status: int, body: bytes) -> None:
+        super().__init__(f"HTTP {status}: {body[:1000]!r}")
+        self.status = status
+
+
+class ApiServer:
+    """One kube-apiserver process on loopback, and a client with administrator rights."""
+
+    def __init__(self, folder: Path, etcd_urls: Sequence[str], flags: Sequence[str] = ()) -> None:
+        folder.mkdir()
+        self._reservation = PortReservation()
+        [self._port] = self._reservation.take(1)
+        self._token = secrets.token_hex(16)
+        self._log_path = folder / "kube-apiserver.log"
+        self._process: subprocess.Popen[bytes] | None = None
+        self._tls = ssl.create_default_context()
+        self._tls.check_hostname = False
+        self._tls.verify_mode = ssl.CERT_NONE  # The server generates a self-signed certificate.
+        tokens, key = folder / "tokens.csv", folder / "service-account.key"
+        tokens.write_text(f"{self._token},admin,admin,system:masters\n")
+        private = ec.generate_private_key(ec.SECP256R1())
+        key.write_bytes(private.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()))
+        self._command = [
+            find_program("kube-apiserver"),
+            f"--etcd-servers={','.join(etcd_urls)}",
+            "--bind-address=127.0.0.1",
+            f"--secure-port={self._port}",
+            f"--cert-dir={folder}",
+            # A loopback address cannot be advertised. Nothing connects to this documentation address.
+            "--advertise-address=192.0.2.1",
+            "--service-cluster-ip-range=10.96.0.0/24",
+            f"--token-auth-file={tokens}",
+            "--authorization-mode=RBAC",
+            "--service-account-issuer=https://kubernetes.default.svc",
+            f"--service-account-key-file={key}",
+            f"--service-account-signing-key-file={key}",
+            *flags,
+        ]
+
+    def start(self) -> None:
+        """Start the process and wait until it is ready, which includes filling its watch caches."""
+        with self._log_path.open("ab") as log:
+            self._process = subprocess.Popen(self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        eventually(self._is_ready, "kube-apiserver is ready", TIMEOUT_S, every_s=0.5)
+
+    def _is_ready(self) -> bool:
+        assert self._process is not None and self._process.poll() is None, "kube-apiserver has exited"
+        try:
+            return self.request("GET", "/readyz") == b"ok"
+        except (ApiError, OSError, HTTPException):
+            return False
+
+    def kill(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+
+    def close(self) -> None:
+        """Stop the process, and print the end of its log for the report of a failed test."""
+        self.kill()
+        self._reservation.release()
+        if self._log_path.exists():
+            print(self._log_path.read_text(errors="replace")[-LOG_TAIL_CHARACTERS:])
+
+    def _send(self, method: str, path: str, body: object, headers: Mapping[str, str]) -> HTTPSConnection:
+        connection = HTTPSConnection("127.0.0.1", self._port, timeout=TIMEOUT_S, context=self._tls)
+        all_headers = {"authorization": f"Bearer {self._token}", "content-type": "application/json", **headers}
+        connection.request(method, path, None if body is None else json.dumps(body), all_headers)
+        return connection
+
+    def request(self, method: str, path: str, body: object = None, **headers: str) -> bytes:
+        """Return the response body. Raises ApiError."""
+        with closing(self._send(method, path, body, headers)) as connection:
+            response = connection.getresponse()
+            content = response.read()
+        if response.status >= 400:
+            raise ApiError(response.status, content)
+        return content
+
+    def call(self, method: str, path: str, body: object = None, **headers: str) -> Any:
+        """Return the decoded JSON response. Raises ApiError."""
+        return json.loads(self.request(method, path, body, **headers))
+
+    @contextmanager
+    def watch(self, path: str, resource_version: str) -> Iterator[Iterator[Any]]:
+        """Watch a collection, and provide the events after `resource_version`."""
+        with closing(
+            self._send("GET", f"{path}?watch=true&resourceVersion={resource_version}", None, {})
+        ) as connection:
+            response = connection.getresponse()
+            if response.status != 200:
+                raise ApiError(response.status, response.read())
+            yield map(json.loads, response)

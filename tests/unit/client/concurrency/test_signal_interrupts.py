@@ -1,0 +1,191 @@
+"""Nothing stays held when a signal handler raises while a `with` block begins or ends."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import itertools
+import sys
+from collections.abc import Callable, Generator, Iterator
+from functools import partial
+from types import FrameType
+from typing import Any
+
+import pytest
+
+import quorate
+from quorate.client.concurrency import handoff
+from quorate.client.recipes.semaphore import Permit
+from tests.support.e2e.cluster import eventually
+
+# A caller that is interrupted right after it has created a coroutine cannot close it.
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+
+
+class TimeLimit(Exception):
+    """Raised by the simulated signal handler."""
+
+
+@pytest.fixture(scope="module")
+def client() -> Iterator[quorate.Client]:
+    with quorate.Server() as server, quorate.Client(server.address) as client:
+        client.get("connect")
+        yield client
+
+
+@pytest.fixture(autouse=True)
+def poll_at_a_constant_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the event loop check statements in the order in which they began."""
+    monkeypatch.setattr(handoff, "LONGEST_POLL_S", handoff.FIRST_POLL_S)
+
+
+def is_interrupted(work: Callable[[], object], step: int) -> bool:
+    """Raise TimeLimit at the `step`-th place where signal handlers run: a function's start or a C call's end."""
+    steps = itertools.count()
+
+    def handler(frame: FrameType, event: str, argument: object) -> None:
+        is_weakref_callback = frame.f_code.co_name == "_remove"
+        if event in ("call", "c_return") and not is_weakref_callback and next(steps) == step:
+            raise TimeLimit
+
+    try:
+        gc.disable()  # finalizers would swallow the exception
+        sys.setprofile(handler)
+        work()
+        sys.setprofile(None)
+    except TimeLimit:
+        return True
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+    return False
+
+
+def interrupt_next_call(frame: FrameType, event: str, argument: object) -> None:
+    if event == "call":
+        raise TimeLimit
+
+
+def use(manager: Any) -> None:
+    with manager:
+        pass
+
+
+RECIPES: dict[str, Callable[[quorate.Client, str], Any]] = {
+    "locks": lambda client, name: client.lock(name),
+    "semaphores": lambda client, name: client.semaphore(name, limit=1),
+    "services": lambda client, name: client.register(name, address="here"),
+}
+
+
+@pytest.mark.parametrize("kind", RECIPES)
+def test_an_exception_at_any_step_releases_the_key(client: quorate.Client, kind: str) -> None:
+    use(RECIPES[kind](client, "warm"))
+    managers = []  # kept alive, so that garbage collection cannot be what releases them
+    for step in itertools.count():
+        managers.append(RECIPES[kind](client, f"step {step}"))
+        if not is_interrupted(partial(use, managers[-1]), step):
+            break
+    assert step > 20
+    eventually(lambda: not [*client.scan(f"quorate/{kind}/")], "all keys are released")
+    for manager in managers[:: 1 if kind == "locks" else 10]:
+        use(manager)
+
+
+def test_an_interrupted_acquire_holds_nothing(client: quorate.Client) -> None:
+    lock = client.lock("acquire", timeout=20)
+
+    def acquire() -> None:
+        lock.acquire()
+        sys.setprofile(None)
+
+    for step in itertools.count():
+        if not is_interrupted(acquire, step):
+            break
+    lock.release()
+
+
+def test_an_interrupted_get_returns_the_job(client: quorate.Client) -> None:
+    jobs = client.queue("get", attempts=1)
+    jobs.put("only")
+    taken: list[quorate.Job] = []
+
+    def get() -> None:
+        job = jobs.get(timeout=20)
+        sys.setprofile(None)
+        taken.append(job)
+
+    for step in itertools.count():
+        if not is_interrupted(get, step):
+            break
+    assert taken[0].attempt == 1
+
+
+def test_a_job_whose_exit_is_interrupted_is_retried(client: quorate.Client) -> None:
+    jobs = client.queue("exit")
+    jobs.put("only")
+    with pytest.raises(TimeLimit), jobs.get(timeout=20) as first:
+        sys.setprofile(interrupt_next_call)
+    with jobs.get(timeout=20) as second:
+        assert (first.held, second.attempt) == (False, 2)
+
+
+def wait_for_supervision(client: quorate.Client) -> None:
+    """Return when the event loop has checked all earlier statements: it has then released a later, interrupted one."""
+    lock = client.lock("interrupted")
+    with contextlib.suppress(TimeLimit), lock:
+        sys.setprofile(interrupt_next_call)
+    eventually(lambda: not lock.held, "the interrupted lock is released")
+
+
+def test_a_lock_that_is_entered_without_a_statement_stays_held(client: quorate.Client) -> None:
+    manual, stacked, plain = (client.lock(name) for name in ("manual", "stacked", "plain"))
+    bound_exit = manual.__exit__
+    manual.__enter__()
+    del bound_exit
+    with contextlib.ExitStack() as stack, plain:
+        stack.enter_context(stacked)
+        wait_for_supervision(client)
+        assert manual.held and stacked.held and plain.held
+    manual.__exit__(None, None, None)
+    assert not manual.holders()
+
+
+def test_generators_that_share_a_semaphore_release_their_own_permits(client: quorate.Client) -> None:
+    semaphore = client.semaphore("generators", limit=2)
+
+    def download() -> Generator[Permit, None, None]:
+        with semaphore as permit:
+            yield permit
+
+    first, second = download(), download()
+    permits = next(first), next(second)
+    first.close()
+    wait_for_supervision(client)
+    assert [permit.held for permit in permits] == [False, True]
+    second.close()
+    assert not semaphore.holders()
+
+
+def test_a_generator_keeps_its_lock_while_the_garbage_collector_closes_it(client: quorate.Client) -> None:
+    lock, held = client.lock("collected"), []
+
+    def rows(cycle: list[object]) -> Iterator[None]:
+        with lock:
+            try:
+                yield
+            finally:
+                wait_for_supervision(client)
+                held.append(lock.held)
+
+    cycle: list[Any] = []
+    cycle.append(rows(cycle))
+    next(cycle[0])
+    gc.disable()  # otherwise another thread could be the one that collects it
+    try:
+        del cycle
+        gc.collect()
+    finally:
+        gc.enable()
+    assert held == [True]
+    assert not lock.holders()

@@ -1,0 +1,115 @@
+"""Double barriers, against Quorate and etcd."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+import quorate
+from tests.support.client.recipe_helpers import LIMIT_S, end_sessions, in_threads
+
+DIES_IN_THE_ROUND = """
+import sys, quorate
+barrier = quorate.Client(sys.argv[1]).double_barrier("deadly", count=3, ttl=1)
+barrier.enter()
+print("in", flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.fixture
+def client(address: str) -> Iterator[quorate.Client]:
+    with quorate.Client(address, name="tester") as client:
+        yield client
+
+
+def test_rounds_begin_and_end_together(client: quorate.Client) -> None:
+    inside = [0] * 4
+    tokens: list[int] = []
+
+    def participate(number: int) -> None:
+        barrier = client.double_barrier("round", count=4, ttl=10, timeout=LIMIT_S)
+        for round_ in range(3):
+            with barrier:
+                inside[number] = round_ + 1
+                tokens.append(barrier.token)
+                while min(inside) < round_ + 1:  # who is in finds all others in
+                    client.get("something")
+            assert min(inside) >= round_ + 1
+
+    with in_threads(*(lambda number=number: participate(number) for number in range(4))):
+        pass
+    assert tokens == sorted(tokens) and [tokens.count(token) for token in sorted({*tokens})] == [4, 4, 4]
+    assert [*client.scan("quorate/double-barriers/round/")] == []
+
+
+def test_too_few_do_not_enter(client: quorate.Client) -> None:
+    barrier = client.double_barrier("few", count=2)
+    with pytest.raises(quorate.NotAcquired, match=r"double barrier 'few' was not to be had within 0\.1 s"):
+        barrier.enter(timeout=0.1)
+    # Who gave up does not count.
+    with pytest.raises(quorate.NotAcquired, match="at once"):
+        barrier.enter(timeout=0)
+    with client.double_barrier("alone", count=1, timeout=0) as alone:
+        # The next round begins when this one is over.
+        with pytest.raises(quorate.NotAcquired):
+            client.double_barrier("alone", count=1).enter(timeout=0)
+        assert len(alone.holders()) == 1 and alone.waiters() == []
+    with pytest.raises(ValueError, match="at least 1"):
+        client.double_barrier("few", count=0)
+
+
+def test_nobody_waits_for_the_dead(client: quorate.Client, address: str) -> None:
+    barriers = [client.double_barrier("deadly", count=3, ttl=10) for _ in range(2)]
+    command = [sys.executable, "-c", DIES_IN_THE_ROUND, address]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        with in_threads(*(lambda barrier=barrier: barrier.enter(LIMIT_S) for barrier in barriers)):
+            assert process.stdout is not None and process.stdout.readline() == b"in\n"
+        assert len(barriers[0].holders()) == 3
+        with pytest.raises(quorate.NotAcquired, match=r"others had not left after 0\.1 s"):
+            barriers[0].leave(timeout=0.1)
+        process.kill()
+    barriers[1].leave(timeout=LIMIT_S)
+
+
+def test_an_error_does_not_wait_for_others(client: quorate.Client) -> None:
+    other = client.double_barrier("failing", count=2)
+    with (
+        in_threads(lambda: other.enter(LIMIT_S)),
+        pytest.raises(ZeroDivisionError),
+        client.double_barrier("failing", count=2, timeout=LIMIT_S),
+    ):
+        _ = 1 // 0
+    other.leave(timeout=LIMIT_S)
+
+
+def test_a_participant_that_was_given_up_is_told(client: quorate.Client, address: str) -> None:
+    with pytest.raises(quorate.LockLost), client.double_barrier("fragile", count=1):
+        end_sessions(address)
+        next(client.watch("nobody writes this"))
+
+
+async def come_late(address: str) -> None:
+    async with quorate.AsyncClient(address) as client:
+        first, second, late = (client.double_barrier("late", count=2, timeout=LIMIT_S) for _ in range(3))
+        await asyncio.gather(first.enter(), second.enter())
+        entering = asyncio.ensure_future(late.enter())
+        while not (waiting := await first.waiters()):
+            pass
+        assert len(waiting) == 1 and len(await first.holders()) == 2
+        again = asyncio.ensure_future(first.leave())
+        await second.leave()
+        await again
+        assert not entering.done()
+        await first.enter()
+        await entering
+        assert first.token == late.token
+        await asyncio.gather(first.leave(), late.leave())
+
+
+def test_who_comes_late_enters_the_next_round(address: str) -> None:
+    asyncio.run(come_late(address))

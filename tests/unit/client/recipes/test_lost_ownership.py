@@ -1,0 +1,205 @@
+"""A holder is notified when its key or lease disappears, also after a compaction or a restore."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import subprocess
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import quorate
+from quorate.wire.etcd.messages import CompactionRequest, LeaseRevokeRequest
+from tests.support.cli.runner import command
+from tests.support.client.recipe_helpers import LIMIT_S
+
+TTL_S = 600
+"""So long that no keep-alive can report the loss during a test."""
+HOLDINGS: dict[str, Callable[[quorate.AsyncClient, str], Any]] = {
+    "locks": lambda client, name: client.lock(name, ttl=TTL_S),
+    "elections": lambda client, name: client.election(name, ttl=TTL_S),
+    "rwlocks": lambda client, name: client.rwlock(name, ttl=TTL_S).read(),
+    "semaphores": lambda client, name: client.semaphore(name, limit=2, ttl=TTL_S),
+    "double-barriers": lambda client, name: client.double_barrier(name, count=1, ttl=TTL_S),
+    "queues": lambda client, name: client.queue(name, ttl=TTL_S).get(),
+}
+
+
+@asynccontextmanager
+async def two_clients(address: str) -> AsyncIterator[tuple[quorate.AsyncClient, quorate.AsyncClient]]:
+    async with asyncio.timeout(LIMIT_S), quorate.AsyncClient(address) as one, quorate.AsyncClient(address) as other:
+        yield one, other
+
+
+async def compact(client: quorate.AsyncClient) -> None:
+    await client.put("filler", 1)
+    await client._core.etcd.compact(CompactionRequest(revision=await client.put("filler", 2)))
+
+
+def test_every_holder_is_notified_when_its_key_is_deleted(address: str) -> None:
+    async def main() -> None:
+        async with two_clients(address) as (client, operator):
+            await client.queue("deleted").put("job")
+            for kind, make in HOLDINGS.items():
+                with pytest.raises(quorate.LockLost):
+                    async with make(client, "deleted") as held:
+                        await operator.delete_prefix(f"quorate/{kind}/deleted/")
+                        await asyncio.Event().wait()
+                assert not held.held
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("removed", ["key", "lease"])
+def test_a_loss_is_noticed_after_compaction(address: str, removed: str) -> None:
+    async def main() -> None:
+        async with two_clients(address) as (client, operator), client.lease(TTL_S) as lease:
+            lock, lost = client.lock("compacted", ttl=TTL_S), asyncio.Event()
+            await lock.acquire()
+            (lock if removed == "key" else lease).on_lost(lost.set)
+            client._core.etcd.suspend()
+            await compact(operator)
+            client._core.etcd.resume()
+            for _ in range(5):
+                await client.get("let the watches resume")
+            assert lock.held and lease.alive
+            if removed == "key":
+                await operator.delete(lock.lock_key())
+            else:
+                await operator._core.etcd.lease_revoke(LeaseRevokeRequest(ID=lease.id))
+            await lost.wait()
+
+    asyncio.run(main())
+
+
+def test_a_deletion_at_the_compacted_revision_is_noticed(address: str) -> None:
+    async def main() -> None:
+        async with two_clients(address) as (client, operator):
+            lock, lost = client.lock("tombstone", ttl=TTL_S), asyncio.Event()
+            lock.on_lost(lost.set)
+            await lock.acquire()
+            client._core.etcd.suspend()
+            async with operator.transaction() as deletion:
+                deletion.delete(lock.lock_key())
+            await operator._core.etcd.compact(CompactionRequest(revision=deletion.revision, physical=True))
+            client._core.etcd.resume()
+            await lost.wait()
+
+    asyncio.run(main())
+
+
+def test_force_release_removes_only_the_named_holder(address: str) -> None:
+    async def main() -> None:
+        async with two_clients(address) as (client, operator), client.lock("unrelated") as unrelated:
+            first, second, seen = client.lock("forced"), client.lock("forced"), operator.lock("forced")
+            token = await first.acquire()
+            waiter = asyncio.ensure_future(second.acquire())
+            while not await seen.waiters():
+                pass
+            assert not await seen.force_release((await seen.waiters())[0].token)
+            assert await seen.force_release(token)
+            assert await waiter > token
+            with pytest.raises(quorate.LockLost):
+                await first.release()
+            assert not await seen.force_release(token)
+            assert second.held and unrelated.held
+
+    asyncio.run(main())
+
+
+class Restorable:
+    """A server whose data directory can be put back to an earlier state, so that its revision goes backwards."""
+
+    def __init__(self, folder: Path) -> None:
+        self._data, self._backup = folder / "data", folder / "backup"
+        self.server = quorate.Server(self._data)
+
+    def back_up(self) -> None:
+        self.server.stop()
+        shutil.copytree(self._data, self._backup)
+        self.server.start()
+
+    def restore(self) -> None:
+        self.server.stop()
+        shutil.rmtree(self._data)
+        shutil.copytree(self._backup, self._data)
+        self._prepare()
+        self.server.start()
+
+    def _prepare(self) -> None:
+        """Change the restored data before the server starts."""
+
+
+class RestorableWithBump(Restorable):
+    """Also runs `quorate recover`, which bumps the revision and marks it compacted as `snapshot restore` does."""
+
+    def _prepare(self) -> None:
+        subprocess.run(command("recover", "--data", str(self._data), "--yes"), check=True)
+
+
+@pytest.mark.parametrize("kind", [Restorable, pytest.param(RestorableWithBump, marks=pytest.mark.thorough)])
+def test_clients_resynchronize_after_a_restore(tmp_path: Path, kind: type[Restorable]) -> None:
+    cluster = kind(tmp_path)
+
+    async def main() -> None:
+        async with two_clients(cluster.server.address) as (client, other):
+            # Three sessions: one keeps its lock, one releases it after the backup, one acquires after the backup.
+            kept, released, undone = (client.lock(f"lock {number}", ttl=TTL_S + number) for number in range(3))
+            async with undone:
+                await kept.acquire()
+                await released.acquire()
+            config = await client.config("shop")
+            await config.update(color="old")
+            await asyncio.to_thread(cluster.back_up)
+            await client.get("reconnect")
+            await released.release()
+            await undone.acquire()
+            lost, changed = asyncio.Event(), asyncio.Event()
+            undone.on_lost(lost.set)
+            async with client.watch("key") as watch:
+                for number in range(20):
+                    await client.put("key", number)
+                    await anext(watch)
+                await config.update(color="new")
+                config.on_change(lambda settings: changed.set())
+                await asyncio.to_thread(cluster.restore)
+                with pytest.raises(quorate.Compacted):
+                    await anext(watch)
+            await lost.wait()
+            await changed.wait()
+            assert config["color"] == "old"
+            await other.lock("lock 1").acquire()
+            assert kept.held and await kept.holders()
+
+    with cluster.server:
+        asyncio.run(main())
+
+
+def test_config_notices_a_restore_whose_revision_has_caught_up(tmp_path: Path) -> None:
+    """etcd keeps its cluster ID in a restore, so neither the ID nor the revision reveals this one."""
+    cluster = Restorable(tmp_path)
+
+    async def main() -> None:
+        async with two_clients(cluster.server.address) as (client, other):
+            await other.put("quorate/config/shop/color", '"old"')
+            await asyncio.to_thread(cluster.back_up)
+            await client.get("reconnect")
+            config = await client.config("shop")
+            await config.update(color="new")
+            changed = asyncio.Event()
+            config.on_change(lambda settings: changed.set())
+            client._core.etcd.suspend()
+            await asyncio.to_thread(cluster.restore)
+            await other.get("reconnect")
+            for number in range(10):
+                await other.put("filler", number)
+            client._core.etcd.resume()
+            await changed.wait()
+            assert config["color"] == "old"
+
+    with cluster.server:
+        asyncio.run(main())

@@ -1,0 +1,124 @@
+"""What a server holds for a client: of long answers what must wait, and nothing once the client has gone."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+import pytest
+import uvloop
+
+from quorate.net.grpc.api import Call, ServerOptions, Unary
+from quorate.net.grpc.chunked_message import ChunkedMessage, DeferredPart
+from quorate.net.grpc.framing import encode_message
+from quorate.net.grpc.server.call import ServerCall
+from quorate.net.grpc.server.connection import ServerConnection
+from quorate.net.grpc.server.large_responses import SENT_AT_ONCE_BYTES
+from quorate.net.grpc.server.server import GrpcServer
+from quorate.net.grpc.status import Code
+from quorate.net.http1.messages import text_answer
+from quorate.net.http1.server import HttpOptions, HttpServer
+from quorate.net.http2.connection import Connection, Role
+from quorate.net.http2.errors import ErrorCode
+from quorate.net.http2.headers import encode
+from quorate.net.http2.limits import Limits
+from tests.support.gc_checks import alive, without_collector
+from tests.support.net.grpc_echo_service import HOST, EchoService
+from tests.support.net.raw_grpc_clients import World, bad_client, head, settle, until
+
+
+def test_a_lost_connection_is_freed_at_once() -> None:
+    """Without the garbage collector, which would find thousands of them together, with all that they hold."""
+
+    http = HttpServer(lambda request: text_answer("here"), HttpOptions(max_connections=10, max_body_bytes=10))
+
+    async def work() -> None:
+        server = GrpcServer(EchoService().methods(), ServerOptions(drain_s=0.1), http=http)
+        await server.start(HOST, 0)
+        client = Connection(Role.CLIENT, Limits())
+        for method in ("Keep", "Heedless", "Bidi", "Large"):
+            client.send_data(client.open_stream(head(method), False), encode_message(b"x" * 10), method == "Large")
+        page = [(":method", "GET"), (":scheme", "http"), (":path", "/"), (":authority", "a")]
+        client.open_stream(encode(page), True)
+        with without_collector():
+            with socket.create_connection((HOST, server.port)) as connection:
+                connection.sendall(client.take_output())
+                await until(lambda: server.counters.calls == 4)
+                assert alive(ServerConnection, ServerCall)
+            await until(lambda: not server.connections())
+            await asyncio.sleep(0.05)
+            assert not alive(ServerConnection, ServerCall)
+        await server.stop()
+
+    uvloop.run(work())
+
+
+def test_a_long_answer_leaves_as_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    """However large the client's windows are."""
+    world = World()
+    parts = [b"%04d" % number + bytes(1_000) for number in range(8_000)]
+
+    def answer(call: Call, message: bytes) -> None:
+        call.reply_in_parts(ChunkedMessage(parts))
+
+    monkeypatch.setitem(world.server.methods, "/test.Echo/Echo", Unary(answer))
+
+    async def work() -> None:
+        limits = Limits(stream_window_bytes=1 << 30, connection_window_bytes=1 << 30)
+        async with bad_client(limits) as client:
+            client.transport.pause_reading()
+            client.call("Echo", b"x")
+            client.write()
+            await settle()
+            connection = world.connection
+            assert connection._long_answers.largest_bytes > 6_000_000
+            assert connection._transport is not None
+            assert connection._transport.get_write_buffer_size() <= SENT_AT_ONCE_BYTES + (1 << 16)
+            client.transport.resume_reading()
+            await until(lambda: client.statuses() == ["0"])
+            assert client.received_bytes == 5 + sum(map(len, parts))
+            assert not connection._unsent_bytes
+            client.transport.pause_reading()
+            stream_id = client.call("Echo", b"x")
+            client.write()
+            await settle()
+            client.http2.reset(stream_id, ErrorCode.CANCEL)
+            client.write()
+            client.transport.resume_reading()
+            await settle()
+            assert not connection._long_answers.largest_bytes and not connection._unsent_bytes
+            assert client.received_bytes < 2 * sum(map(len, parts))
+
+    world.simulation.run(world.bad, work())
+
+
+def test_an_unread_large_response_holds_little_and_blocks_no_other_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
+    encoded: list[int] = []
+
+    def encode_part() -> bytes:
+        encoded.append(1)
+        return bytes(50_000)
+
+    message = ChunkedMessage([DeferredPart(encode_part, 50_000, 100) for _ in range(20_000)])
+    assert message.size_bytes > world.server.unsent.most_bytes
+    assert message.held_bytes > world.server.options.max_unread_bytes
+    monkeypatch.setitem(world.server.methods, "/test.Echo/Large", Unary(lambda call, _: call.reply_in_parts(message)))
+
+    async def work() -> None:
+        limits = Limits(stream_window_bytes=1 << 30, connection_window_bytes=1 << 30)
+        async with bad_client(limits) as client:
+            client.transport.pause_reading()
+            client.call("Large", b"x")
+            client.write()
+            await settle()
+            assert len(encoded) < 100 and not client.lost.is_set()
+            client.call("Echo", b"x")
+            client.write()
+            client.transport.resume_reading()
+            await until(lambda: client.statuses() == ["0"])
+            assert message.size_bytes
+            message.abort(Code.UNAVAILABLE, "aborted")
+            await until(lambda: client.statuses() == ["0", "14"])
+
+    world.simulation.run(world.bad, work())

@@ -1,0 +1,76 @@
+"""A cluster whose disks are all slow, and stay so, has a leader that takes writes."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+import pytest
+
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.services.membership.commands import Remove
+from quorate.simulation.harness.cluster import SERVICE_GROUP
+from tests.support.marks import thorough
+from tests.support.node.simulated_cluster import WholeNodes, endpoint_of
+
+
+@pytest.mark.parametrize("protocol", ["zab", *thorough("raft", "paxos")])
+def test_slow_disks_elect_nobody_away(protocol: str) -> None:
+    """An election syncs twice, one after the other: it needs more time than a silent leader is given."""
+    cluster = WholeNodes(3, seed=1, protocol=protocol)
+    cluster.start_all()
+    for disk in cluster.disks.values():
+        disk.sync_s = (0.2, 0.5)
+    led = 0
+    for _ in range(600):
+        cluster.pass_time(0.1)
+        led += cluster.leader() is not None
+    assert led > 450, "most of a minute"
+
+
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+def test_candidate_with_a_fast_disk_waits_for_a_voter_with_a_slow_disk(protocol: str) -> None:
+    """Without election backoff the candidate gives up before each vote is durable, and no leader is ever elected."""
+    cluster = WholeNodes(3, seed=0, protocol=protocol)
+    leader = cluster.start_all()
+    slow = min(node for node in cluster.nodes if node != leader)
+    cluster.disks[slow].sync_s = (0.9, 1.0)
+    cluster.kill(leader)
+    cluster.wait_for_leader(limit_s=20.0)
+
+
+def test_membership_change_on_slow_disks_causes_no_election() -> None:
+    """Each node saves the new member list in its identity file. That must not delay its heartbeats."""
+    cluster = WholeNodes(3, seed=1)
+    cluster.start_all()
+    for disk in cluster.disks.values():
+        disk.sync_s = (0.5, 0.6)
+    cluster.pass_time(1.0)
+    leaders = {cluster.leader(group) for group in (CLUSTER_GROUP, SERVICE_GROUP)}
+    observer = cluster.nodes[cluster.wait_for_leader()]
+    before = [group.leadership for group in observer.groups()]
+    version = observer.members.version
+    removal = Remove(version, min(node for node in cluster.nodes if node not in leaders))
+
+    async def remove() -> None:
+        assert observer.cluster_door is not None
+        await observer.cluster_door.submit(removal)
+
+    cluster.simulation.start(cluster.machine(observer.config.node), remove())
+    cluster.wait_for(lambda: cluster.settled(version + 1) or None)
+    assert [group.leadership for group in observer.groups()] == before
+
+
+def test_zookeeper_client_connects_when_a_commit_takes_longer_than_its_first_attempt() -> None:
+    cluster = WholeNodes(3, seed=1)
+    cluster.start_all()
+    for disk in cluster.disks.values():
+        disk.sync_s = (1.4, 1.5)
+
+    async def connect() -> None:
+        client = ZooKeeperClient([endpoint_of(node) for node in cluster.nodes], Random(1), timeout_ms=4_000)
+        async with asyncio.timeout(30), client:
+            assert client.session_id
+
+    cluster.run(connect())

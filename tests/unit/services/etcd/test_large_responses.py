@@ -1,0 +1,206 @@
+"""Large Range, Txn and Watch responses are encoded as the client reads them, over gRPC and JSON."""
+
+from __future__ import annotations
+
+import json
+import queue
+import random
+from collections.abc import Iterator
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf import json_format
+
+from quorate.net.grpc.chunked_message import CHUNK_BYTES, ChunkedMessage
+from quorate.net.grpc.status import GrpcError
+from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.gateway.json_encode import MessageWindow, write
+from quorate.services.etcd.gateway.routes import make_routes
+from quorate.services.etcd.mvcc import response_parts
+from quorate.services.etcd.store import commands
+from quorate.services.etcd.store.pinned_read import Reading
+from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.watch import bulk_fanout, manager
+from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.wire.etcd.errors import EtcdError
+from tests.support.etcd import watch_harness
+from tests.support.etcd.frontend_cluster import DoorCluster, Doors, serving
+from tests.support.etcd.frontend_fakes import Client, Stage
+from tests.support.etcd.json_client import answer, ask
+from tests.support.etcd.store_helpers import command_of, put
+
+ALL: dict[str, Any] = {"key": b"k", "range_end": b"l"}
+READ_ALL = pb.RequestOp(request_range=pb.RangeRequest(**ALL))
+VALUE = random.Random(1).randbytes(1_000_000)
+
+
+def message_of(reading: Reading) -> ChunkedMessage:
+    while reading.result is None:
+        reading.step(1_000)
+    return ChunkedMessage(reading.parts)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_deferred_encoding_equals_immediate_encoding(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    chance = random.Random(seed)
+    store = Store()
+    leases = [-5, 3, 1 << 62]
+    store.apply([commands.grant(lease, 60) for lease in leases], 1)
+    sizes = [0, 1, 100, 127, 128, 16_384] * 20 + [CHUNK_BYTES - 1, CHUNK_BYTES, 3 * CHUNK_BYTES]
+    for _ in range(600):
+        key = b"k%d" % chance.randrange(500) + bytes(chance.choice([0, 200]))
+        request = pb.PutRequest(key=key, value=VALUE[: chance.choice(sizes)], lease=chance.choice([0, *leases]))
+        store.apply([command_of(request)], 1)
+    ranges = [
+        pb.RangeRequest(**ALL, keys_only=True),
+        pb.RangeRequest(**ALL, sort_target=pb.RangeRequest.MOD, sort_order=pb.RangeRequest.DESCEND, limit=300),
+    ]
+    txn = pb.TxnRequest(success=[READ_ALL, *(pb.RequestOp(request_range=request) for request in ranges)])
+    monkeypatch.setattr(response_parts, "ENCODED_BYTES", 1 << 40)
+    expected = store.txn(txn).finish().body
+
+    monkeypatch.setattr(response_parts, "ENCODED_BYTES", chance.choice([-1, 5_000]))
+    for_grpc, for_json = message_of(store.txn(txn)), message_of(store.txn(txn))
+    assert for_grpc.size_bytes == len(expected) > 10 * for_grpc.held_bytes
+    store.apply([command_of(pb.DeleteRangeRequest(**ALL))], 1)
+    store.apply([command_of(pb.CompactionRequest(revision=store.revision))], 1)
+    while store.sweep(1_000):
+        pass
+    assert for_grpc.read_all() == expected
+    assert for_grpc.held_bytes == 0
+    as_json = json.loads(b"".join(write(make_routes()["/v3/kv/txn"].answer, MessageWindow(for_json))))
+    assert as_json == json_format.MessageToDict(pb.TxnResponse.FromString(expected), preserving_proto_field_name=True)
+
+
+class SlowClient(Client):
+    def reply_in_parts(self, message: ChunkedMessage) -> None:
+        self.message = message
+
+
+def test_an_unread_response_is_aborted_after_a_quota_of_data_was_compacted() -> None:
+    stage, client = Stage(quota_bytes=10_000_000), SlowClient()
+
+    def overwrite_and_compact() -> None:
+        for number in range(6):
+            put(stage.store, b"k%d" % number, VALUE)
+        stage.store.apply([command_of(pb.CompactionRequest(revision=stage.store.revision))], 1)
+        stage.tick(1)
+
+    overwrite_and_compact()
+    stage.reads.add_serializable(client, pb.RangeRequest(**ALL), stage.store.read, 1)
+    overwrite_and_compact()
+    assert client.message.read_chunk()
+    overwrite_and_compact()
+    assert client.message.held_bytes == 0
+    with pytest.raises(GrpcError, match="timed out"):
+        client.message.read_chunk()
+
+
+def test_a_response_that_grpc_cannot_frame_is_refused() -> None:
+    stage, client = Stage(), Client()
+    for number in range(40):
+        put(stage.store, b"k%d" % number, VALUE)
+    stage.reads.add_serializable(client, pb.TxnRequest(success=[READ_ALL] * 128), stage.store.txn, 1)
+    while stage.turns:
+        stage.turn()
+    assert client.told == [EtcdError.ANSWER_TOO_LARGE.message]
+
+
+@pytest.fixture
+def doors() -> Iterator[Doors]:
+    def fill(cluster: DoorCluster) -> None:
+        for number in range(10):
+            put(cluster.nodes[0].store, b"k%d" % number, VALUE)
+
+    with serving(1, EtcdOptions(max_txn_ops=10_000)) as doors:
+        doors.pull(fill, doors.cluster)
+        yield doors
+
+
+def test_a_response_of_140_mb_over_grpc(doors: Doors) -> None:
+    address = f"127.0.0.1:{doors.cluster.nodes[0].door.port}"
+    with grpc.insecure_channel(address, [("grpc.max_receive_message_length", -1)]) as channel:
+        call: Any = channel.unary_unary("/etcdserverpb.KV/Txn")
+        response = pb.TxnResponse.FromString(call(pb.TxnRequest(success=[READ_ALL] * 14).SerializeToString()))
+    assert [kv.value == VALUE for each in response.responses for kv in each.response_range.kvs] == [True] * 140
+
+
+@pytest.mark.thorough
+def test_a_response_of_400_mb_as_json(doors: Doors) -> None:
+    """This is more than the node holds for all slow clients together."""
+    request = json_format.MessageToJson(pb.TxnRequest(success=[READ_ALL] * 30))
+    response = ask(f"127.0.0.1:{doors.cluster.nodes[0].door.port}", "/v3/kv/txn", request)
+    assert response.status == 200
+    assert sum(map(len, iter(lambda: response.read(1 << 20), b""))) > 400_000_000
+
+
+def test_the_json_element_limit_follows_max_txn_ops(doors: Doors) -> None:
+    operations = [{"request_range": {"key": "YQ==", "limit": 1, "keys_only": True, "serializable": True}}] * 4_000
+    endpoint = f"127.0.0.1:{doors.cluster.nodes[0].door.port}"
+    status, body = answer(endpoint, "/v3/kv/txn", json.dumps({"success": operations}))
+    assert (status, len(body["responses"])) == (200, 4_000)
+
+
+class Watcher:
+    """One Watch call of a real gRPC client."""
+
+    def __init__(self, channel: grpc.Channel, **fields: Any) -> None:
+        self.requests: queue.SimpleQueue[pb.WatchRequest | None] = queue.SimpleQueue()
+        self.requests.put(pb.WatchRequest(create_request=pb.WatchCreateRequest(**ALL, **fields)))
+        method: Any = channel.stream_stream(
+            "/etcdserverpb.Watch/Watch", pb.WatchRequest.SerializeToString, pb.WatchResponse.FromString
+        )
+        self.call = method(iter(self.requests.get, None), timeout=60)
+        assert next(self.call).created
+
+    def read_revision(self) -> list[pb.Event]:
+        events: list[pb.Event] = []
+        while True:
+            response = next(self.call)
+            assert not response.canceled, response.cancel_reason
+            events += response.events
+            if not response.fragment:
+                return events
+
+
+@pytest.mark.parametrize("count", [20, 40])
+@pytest.mark.parametrize("fragment", [False, True])
+def test_a_watch_receives_a_large_deletion_and_then_continues(doors: Doors, count: int, fragment: bool) -> None:
+    """20 MB are encoded at once and 40 MB as the client reads. Fragments fit the client's default limit of 4 MiB."""
+    options = [] if fragment else [("grpc.max_receive_message_length", -1)]
+    with grpc.insecure_channel(f"127.0.0.1:{doors.cluster.nodes[0].door.port}", options) as channel:
+
+        def write(method: str, request: Any) -> None:
+            call: Any = channel.unary_unary(f"/etcdserverpb.KV/{method}")
+            call(request.SerializeToString(), timeout=60)
+
+        for number in range(10, count):
+            write("Put", pb.PutRequest(key=b"k%d" % number, value=VALUE))
+        watcher = Watcher(channel, prev_kv=True, fragment=fragment)
+        write("DeleteRange", pb.DeleteRangeRequest(**ALL))
+        write("Put", pb.PutRequest(key=b"k-next"))
+        watcher.requests.put(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
+        assert [event.prev_kv.value == VALUE for event in watcher.read_revision()] == [True] * count
+        assert [event.kv.key for event in watcher.read_revision()] == [b"k-next"]
+        assert watcher.read_revision() == []
+        watcher.requests.put(None)
+
+
+def test_an_unread_watch_response_holds_only_references_and_is_aborted_after_compactions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(manager, "BYTES_AT_ONCE", 0)
+    monkeypatch.setattr(bulk_fanout, "ENCODED_BYTES", 0)
+    with watch_harness.bench() as bench:
+        bench.apply(*(watch_harness.put(b"k%d" % number, VALUE) for number in range(3)))
+        client, messages = bench.open(), list[ChunkedMessage]()
+        monkeypatch.setattr(client.call, "send_in_parts", messages.append)
+        client.create(**ALL, prev_kv=True)
+        bench.apply(watch_harness.delete(**ALL))
+        bench.turns(20)
+        assert [(message.size_bytes > 3_000_000, message.held_bytes < 1_000) for message in messages] == [(True, True)]
+        bench.store.released_bytes += bench.store.quota_bytes + 1
+        bench.watching.tick(1)
+        with pytest.raises(GrpcError, match="timed out"):
+            messages[0].read_chunk()

@@ -1,0 +1,215 @@
+"""Property test: batched and pipelined execution is equivalent to running the requests one at a time.
+
+Each round sends random calls, transactions and deletions to a simulated cluster, close enough together that the leader
+batches and pipelines them with each other and with the tasks that they schedule.  The test then searches for an order
+in which a sequential model produces the same results, revisions, final states and remaining tasks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from random import Random
+from typing import Literal
+
+import msgspec
+import pytest
+
+import quorate
+from quorate.objects.protocol.messages import ObjectName
+from quorate.services.api import Freshness
+from quorate.services.objects.frontend import ObjectsDoor
+from quorate.services.objects.store.commands import object_key
+from quorate.services.objects.store.store import Store
+from tests.support.objects_cluster import Cluster
+
+Action = Literal["write", "read", "fail", "schedule", "schedule_far", "cancel", "delete"]
+CALL_ACTIONS: tuple[Action, ...] = ("write", "read", "fail", "schedule", "schedule", "schedule_far", "cancel")
+REQUESTS_PER_ROUND = 16
+
+
+@dataclass(frozen=True)
+class Step:
+    """What a request does to one object."""
+
+    id: str
+    key: str
+    action: Action
+    reads_revision: bool = False
+    task_name: str = "a"
+
+
+@dataclass(frozen=True)
+class Seen:
+    """What a step saw of its object before it changed it."""
+
+    log: tuple[str, ...]
+    revision: int | None
+
+
+class Failed(quorate.ObjectError):
+    """Discards the change.  The argument is what the step saw."""
+
+
+class Log(quorate.Object):
+    entries: list[str] = []  # noqa: RUF012
+
+    def apply(self, step: Step) -> Seen:
+        log = tuple(self.entries)
+        if step.action != "read":
+            self.entries.append(step.id)
+        if step.action in ("schedule", "schedule_far"):
+            after_s = 0 if step.action == "schedule" else 1e6
+            self.later(after_s, step.task_name).call(Log.apply, self.key, Step(f"task-{step.id}", self.key, "write"))
+        elif step.action == "cancel":
+            self.later(name=step.task_name).cancel()
+        seen = Seen(log, self.revision if step.reads_revision else None)
+        if step.action == "fail":
+            raise Failed(seen)
+        return seen
+
+
+@quorate.transaction
+async def apply_all(t: quorate.Transaction, steps: list[Step]) -> list[Seen]:
+    seen = []
+    for step in steps:
+        log = await t.get(Log, step.key)
+        seen.append(log.apply(step))
+        if step.action == "delete":
+            t.delete(log)
+    return seen
+
+
+# --- the sequential model ----------------------------------------------------------------------
+
+Result = tuple[tuple[Step, Seen | bool], ...]
+"""The steps of one request with their responses.  The response to a DELETE says whether the object existed."""
+
+
+@dataclass(frozen=True)
+class Model:
+    """One object.  The store chooses revisions, so the model learns each one from the first response that shows it."""
+
+    log: tuple[str, ...] = ()
+    revision: int | None = 0
+    highest_revision: int = 0
+    tasks: frozenset[tuple[str, str, bool]] = frozenset()
+    """(name, id, whether it is due)"""
+
+    def observe(self, seen: Seen | bool) -> Model | None:
+        """Return the model after this response, or None if the object cannot give it in its current state."""
+        if isinstance(seen, bool):
+            return self if seen == bool(self.log) else None
+        if seen.log != self.log:
+            return None
+        if seen.revision is None or seen.revision == self.revision:
+            return self
+        if self.revision is None and seen.revision > self.highest_revision:
+            return replace(self, revision=seen.revision, highest_revision=seen.revision)
+        return None
+
+    def apply(self, step: Step) -> Model:
+        if step.action in ("read", "fail"):
+            return self
+        if step.action == "delete":
+            return replace(self, log=(), revision=0, tasks=frozenset())
+        tasks = {task for task in self.tasks if step.action == "write" or task[0] != step.task_name}
+        if step.action in ("schedule", "schedule_far"):
+            tasks.add((step.task_name, f"task-{step.id}", step.action == "schedule"))
+        return replace(self, log=(*self.log, step.id), revision=None, tasks=frozenset(tasks))
+
+
+def has_sequential_order(results: Sequence[Result], final: dict[str, tuple[Seen, set[str]]]) -> bool:
+    """Return whether some order of the requests and due tasks explains the results and the final states and tasks."""
+    visited = set()
+
+    def successors(models: dict[str, Model], left: frozenset[int]) -> Iterator[tuple[dict[str, Model], frozenset[int]]]:
+        for number in left:
+            after = dict(models)
+            for step, seen in results[number]:
+                if (model := after[step.key].observe(seen)) is None:
+                    break
+                after[step.key] = model.apply(step)
+            else:
+                yield after, left - {number}
+        for key, model in models.items():
+            for task in model.tasks:
+                if task[2]:
+                    fired = replace(model, tasks=model.tasks - {task}).apply(Step(task[1], key, "write"))
+                    yield {**models, key: fired}, left
+
+    def search(models: dict[str, Model], left: frozenset[int]) -> bool:
+        if (state := (*models.values(), left)) in visited:
+            return False
+        visited.add(state)
+        if not left and all(
+            models[key].observe(seen) and {task[1] for task in models[key].tasks} == tasks
+            for key, (seen, tasks) in final.items()
+        ):
+            return True
+        return any(search(*successor) for successor in successors(models, left))
+
+    return search({key: Model() for key in final}, frozenset(range(len(results))))
+
+
+# --- the real execution ------------------------------------------------------------------------
+
+
+async def send_random_request(door: ObjectsDoor, random: Random, id: str, keys: Sequence[str], mixed: bool) -> Result:
+    """Send one request.  Unless `mixed`, it is a call that reads no revision, so that batches stay long."""
+
+    def draw_step(key: str, actions: Sequence[Action]) -> Step:
+        return Step(id, key, random.choice(actions), mixed and random.random() < 0.4, random.choice("aaab"))
+
+    await asyncio.sleep(random.uniform(0, 0.03))
+    chance = random.random() if mixed else 1.0
+    if chance < 0.05:
+        step = draw_step(keys[0], ["delete"])
+        return ((step, (await door.delete(ObjectName("log", step.key))).answer == b"true"),)
+    if chance < 0.35:
+        actions: list[Action] = [*(action for action in CALL_ACTIONS if action != "fail"), "delete"]
+        steps = [draw_step(key, actions) for key in keys[: random.randint(1, 2)]]
+        outcome = await door.run("apply_all", msgspec.json.encode({"steps": steps}))
+        assert outcome.problem is None
+        return tuple(zip(steps, msgspec.json.decode(outcome.answer, type=list[Seen]), strict=True))
+    step = draw_step(keys[random.random() < 0.2], CALL_ACTIONS)
+    outcome = await door.call(ObjectName("log", step.key), "apply", msgspec.json.encode({"step": step}))
+    assert (outcome.problem is not None) == (step.action == "fail"), outcome
+    if outcome.problem is not None:
+        return ((step, msgspec.convert(msgspec.json.decode(outcome.problem.details)["arguments"][0], Seen)),)
+    return ((step, msgspec.json.decode(outcome.answer, type=Seen)),)
+
+
+async def read_final(door: ObjectsDoor, store: Store, key: str) -> tuple[Seen, set[str]]:
+    """Return the stored state of an object, and the ids of the tasks that it still has."""
+    target = ObjectName("log", key)
+    shown = await door.call(target, "", b"{}", freshness=Freshness())
+    tasks = [store.task(each) for each in store.tasks.keys(b"", None, len(store.tasks))]
+    bodies = [msgspec.json.decode(task.later.body) for task in tasks if task and task.origin == object_key(target)]
+    seen = Seen(tuple(msgspec.json.decode(shown.answer)["entries"]), shown.revision)
+    return seen, {body["step"]["id"] for body in bodies}
+
+
+@pytest.mark.parametrize("seed", [0, *[pytest.param(n, marks=pytest.mark.thorough) for n in range(1, 20)]])
+def test_concurrent_requests_are_equivalent_to_a_sequential_order(seed: int) -> None:
+    cluster, random = Cluster(seed, served=(Log, apply_all)), Random(seed)
+    group = cluster.nodes.group(cluster.leader)
+    assert group is not None and isinstance(group.store, Store)
+    door, store = cluster.door(cluster.leader), group.store
+
+    async def play_round(keys: Sequence[str], mixed: bool) -> None:
+        cluster.pace.longest_s = random.choice([0.0005, 0.001, 0.004])
+        requests = [send_random_request(door, random, str(n), keys, mixed) for n in range(REQUESTS_PER_ROUND)]
+        responses = asyncio.gather(*requests)
+        while not responses.done():
+            door.tick(group.now_ms())  # starts due tasks; the node's own ticks would rarely fall within a round
+            await asyncio.sleep(0.002)
+        results = responses.result()
+        await asyncio.sleep(0.15)
+        assert not store.due(group.wall_ms(), 1)
+        final = {key: await read_final(door, store, key) for key in keys}
+        assert has_sequential_order(results, final), "\n".join(map(str, [*results, final]))
+
+    for number in range(25):
+        cluster.run(cluster.leader, play_round([f"{number}x", f"{number}y"], mixed=number % 2 == 0))

@@ -1,0 +1,114 @@
+"""Deleting an object cancels its scheduled calls."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+import pytest
+
+import quorate
+from quorate.objects.protocol.messages import Later
+from quorate.services.objects.store import store as store_module
+from quorate.services.objects.store.commands import Commit, Sweep, Task
+from quorate.services.objects.store.store import NotTaken, Store, Why
+from tests.unit.services.objects.test_store import APPLES, NOW_MS, PEARS, apply, new_store, restored
+
+DELETE_APPLES = Commit((), ((APPLES, None),), deleted=(APPLES,))
+TIMER = Task(Later(NOW_MS, "/stock/apples/rot", b"{}", is_timer=True), APPLES)
+
+
+def pending(store: Store) -> list[bytes]:
+    return [key for key in store.tasks.keys(b"", None, len(store.tasks)) if store.has_task(key)]
+
+
+@pytest.mark.parametrize(
+    ("origin", "url", "is_timer", "is_cancelled"),
+    [
+        (APPLES, "/stock/apples/rot", True, True),
+        (APPLES, "/stock/apples/rot", False, True),
+        (APPLES, "/stock/pears/rot", True, True),
+        (APPLES, "/restock", True, True),
+        (APPLES, "https://example.org/stock/apples", True, True),
+        (b"", "/stock/%61pples/rot", True, True),
+        (APPLES, "/stock/pears/rot", False, False),
+        (APPLES, "https://example.org/refund", False, False),
+        (PEARS, "/stock/apples/rot", True, False),
+        (APPLES + b"\0", "/stock/pears/rot", True, False),
+        (b"", "/restock", True, False),
+    ],
+)
+def test_deletion_cancels_the_tasks_of_the_object(origin: bytes, url: str, is_timer: bool, is_cancelled: bool) -> None:
+    store = new_store()
+    apply(store, Commit((), tasks=(Task(Later(NOW_MS, url, b"{}", is_timer=is_timer), origin),)))
+    store = restored([*store.snapshot()])
+    apply(store, DELETE_APPLES)
+    assert len(store.tasks) == (0 if is_cancelled else 1)
+
+
+def test_many_tasks_are_cancelled_at_once_and_removed_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store_module, "SWEPT_AT_ONCE", 4)
+    store = new_store()
+    apply(store, Sweep(0), Commit((), tasks=(TIMER,) * 11), DELETE_APPLES)
+    store = restored([*store.snapshot()])
+    assert (len(store.tasks), pending(store)) == (7, [])
+    [key] = store.due(NOW_MS, 1)
+    assert apply(store, Commit((), ((APPLES, b"blank"),), done=(key.decode(),))) == [NotTaken(Why.GONE, key)]
+    apply(store, Commit((), ((APPLES, b"new"),), tasks=(TIMER,)))
+    while store.needs_sweep(0):
+        apply(store, Sweep(0))
+    assert (len(store.tasks), len(pending(store)), len(store.deletions)) == (1, 1, 0)
+
+
+def test_deletion_in_an_older_log_replays_without_cancelling() -> None:
+    store = new_store()
+    apply(store, Commit((), tasks=(TIMER,)))
+    assert store.apply([msgspec.msgpack.encode((1, (), ((APPLES, None),), (), (), ()))], NOW_MS) == [2]
+    assert len(pending(store)) == 1
+
+
+class Alarm(quorate.Object):
+    rings: int = 0
+
+    def set(self, name: str = "") -> None:
+        self.later(3600, name).call(Alarm.ring, self.key)
+
+    def ring(self) -> None:
+        self.rings += 1
+
+
+@quorate.transaction
+async def remove(t: quorate.Transaction, key: str, recreate: bool) -> None:
+    alarm = await t.get(Alarm, key)
+    alarm.set()
+    alarm.set("named")
+    t.later(3600).call(Alarm.ring, key)
+    t.delete(alarm)
+    if recreate:
+        (await t.create(Alarm, key)).set()
+
+
+@pytest.fixture
+def served(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[quorate.Objects, Store]]:
+    stores: list[Store] = []
+    create = Store.__init__
+
+    def record(store: Store) -> None:
+        create(store)
+        stores.append(store)
+
+    monkeypatch.setattr(Store, "__init__", record)
+    with quorate.Server(objects=[Alarm, remove]) as server, quorate.Objects(server.objects) as client:
+        yield client, stores[-1]
+
+
+def test_every_way_to_delete_cancels(served: tuple[quorate.Objects, Store]) -> None:
+    client, store = served
+    client.call(Alarm.set, "a")  # changes no field, so the object has a task but no stored state
+    assert len(store.tasks) == 1
+    client.delete(Alarm, "a")
+    assert len(store.tasks) == 0
+    for recreate in (False, True):
+        client.call(Alarm.set, "a")
+        client.run(remove, "a", recreate)
+        assert len(store.tasks) == int(recreate)
